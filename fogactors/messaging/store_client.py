@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
-from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from inspect import getmembers, iscoroutinefunction, signature
+from typing import Any, Final, cast, get_type_hints
 
 import anyio
 from anyio.from_thread import BlockingPortal, start_blocking_portal
@@ -59,7 +59,7 @@ class ServedCoord:
         self._opening = anyio.Lock()
         self._is_closed = False
         self._listeners: set[MemoryObjectSendStream[str]] = set()
-        self._letters = _Letters(self)
+        self.letters = cast("LetterIndex", _Letters(self, "letters", LetterIndex))
         self.clock = Clock(is_shared=True)  # the broker listens on this machine alone
 
     async def open(self, timeout: float = 10.0) -> None:
@@ -163,10 +163,6 @@ class ServedCoord:
 
     async def release_start(self, start: AttemptStart) -> None:
         await self.call("release_start", start=start)
-
-    @property
-    def letters(self) -> LetterIndex:
-        return self._letters
 
     # -- notices
 
@@ -301,26 +297,32 @@ class _BeatWriter:
         self._portal.call(partial(self._coord.call, method, **arguments))
 
 
-class _Letters:
-    """Implements `LetterIndex`."""
+class _Part:
+    """A part of the store, such as `letters`. Its protocol says what each method takes and returns."""
 
-    def __init__(self, coord: ServedCoord) -> None:
+    def __init__(self, coord: ServedCoord, part: str, protocol: type) -> None:
         self._call = coord.call
+        for name, declared in getmembers(protocol, iscoroutinefunction):
+            if not hasattr(self, name):
+                setattr(self, name, self._method(f"{part}.{name}", declared))
 
-    async def position(self) -> int | None:
-        return await self._call("letters.position", int | None)
+    def _method(self, name: str, declared: Callable[..., Any]) -> Callable[..., Any]:
+        parameters, returns = list(signature(declared).parameters)[1:], get_type_hints(declared)["return"]
+
+        async def method(*args: Any, **named: Any) -> Any:
+            return await self._call(name, returns, **dict(zip(parameters, args, strict=False)), **named)
+
+        return method
+
+
+class _Letters(_Part):
+    """Implements `LetterIndex`. These two methods do not fit into one call with their own types."""
 
     async def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterFate], upto: int) -> int | None:
         wrapped = [
             LetterRecord(each) if isinstance(each, ParkedLetter) else LetterRecord(fate=each) for each in records
         ]
         return await self._call("apply_letters", int | None, after=after, records=wrapped, upto=upto)
-
-    async def mark(self, fate: DeadLetterFate) -> None:
-        await self._call("letters.mark", fate=fate)
-
-    async def get(self, id: str) -> ParkedLetter | None:  # noqa: A002
-        return await self._call("letters.get", ParkedLetter | None, id=id)
 
     async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[ParkedLetter]]:
         size = min(batch, LETTERS_AT_ONCE)
@@ -334,6 +336,3 @@ class _Letters:
 
     async def _letters_behind(self, offset: int, id: str, batch: int) -> list[ParkedLetter]:  # noqa: A002
         return await self._call("letters_behind", list[ParkedLetter], offset=offset, id=id, batch=batch)
-
-    async def sweep(self, before: datetime) -> int:
-        return await self._call("letters.sweep", int, before=before)

@@ -44,7 +44,10 @@ _METHODS: Final = (
     "beats",
     "expire_members",
 )
-_LETTERS: Final = ("position", "mark", "get", "sweep")
+_PARTS: Final = {
+    "letters": ("position", "mark", "get", "sweep"),
+}
+"""The attributes of `Coord` that have methods of their own."""
 
 
 class StoreCall(Struct, frozen=True):
@@ -79,7 +82,8 @@ async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[
     """Carry out the calls of other processes, and pass notices on to them. Raises what `RPCServer.start` raises."""
     coord = MemoryCoord(store)
     methods = {name: getattr(coord, name) for name in _METHODS}
-    methods |= {f"letters.{name}": getattr(coord.letters, name) for name in _LETTERS}
+    for part, names in _PARTS.items():
+        methods |= {f"{part}.{name}": getattr(getattr(coord, part), name) for name in names}
     writer = coord.beat_writer()
 
     async def write_beat(beat: Beat, ttl_s: float) -> None:
