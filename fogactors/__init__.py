@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
     from fogactors.tasks.task import task
+    from fogactors.tasks.tracing import traced, traceparent
     from fogactors.tasks.tracker import Cancellation, Whereabouts
 
 __all__ = [
@@ -55,6 +56,9 @@ __all__ = [
     "EventBus",
     "QueueTask",
     "TaskQueue",
+    # tracing
+    "traced",
+    "traceparent",
     # errors
     "FogError",
 ]
@@ -85,6 +89,8 @@ _HOME = {
     "TaskQueue": "messaging.taskqueue",
     "Whereabouts": "tasks.tracker",
     "task": "tasks.task",
+    "traced": "tasks.tracing",
+    "traceparent": "tasks.tracing",
     "use": "tasks.resources",
 }
 

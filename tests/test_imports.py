@@ -60,6 +60,7 @@ MAY_IMPORT = {
         "errors",
     },
     "django": {"app", "calls", "tasks", "messaging", "coord", "messages", "errors"},
+    "otel": {"calls", "tasks", "messages"},
 }
 LIBRARIES = {
     "aio_pika": set(),
@@ -70,6 +71,7 @@ LIBRARIES = {
     "uvloop": {"app/boot.py"},
     "rich": {"observe", "app/cli"},
     "prometheus_client": {"observe"},
+    "opentelemetry": {"otel.py"},
     "typer": {"app/cli"},
     "psutil": {"tasks", "observe", "roles"},
     "sniffio": {"tasks"},

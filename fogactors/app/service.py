@@ -49,6 +49,7 @@ from fogactors.tasks.place import waiting
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.resources import Resource, Use, opened, with_resources
 from fogactors.tasks.task import TaskCall, TaskDecorator, TaskDef
+from fogactors.tasks.tracing import traced
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -408,7 +409,8 @@ class Service:
     @staticmethod
     async def _open(here: _Connection, link: AbstractAsyncContextManager[Link]) -> None:
         async with AsyncExitStack() as stack:
-            here.link = await stack.enter_async_context(link)
+            with traced(None):  # what the connection starts outlives the request that first uses it
+                here.link = await stack.enter_async_context(link)
             here.stack = stack.pop_all()
 
     @property

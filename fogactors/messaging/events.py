@@ -37,6 +37,7 @@ from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, child
 from fogactors.tasks.conversation import causation_id
 from fogactors.tasks.conversation import correlation_id as current_correlation
 from fogactors.tasks.retry import RetryPolicy
+from fogactors.tasks.tracing import sending
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH, Binding, Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY
@@ -214,9 +215,10 @@ class EventBus(Connected, EventBusOptions):
                 wire.data = Raw(to_json(data))
             except BAD_VALUE as error:
                 raise WireError(f"event {event_type}: its data has no JSON form: {reason(error)}") from error
-        message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
         timeout = self.publish_timeout_s if timeout is None else timeout
-        await self.session.publish(self.exchange, event_type, message, mandatory=False, timeout=timeout)
+        with sending(wire, self.exchange):
+            message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
+            await self.session.publish(self.exchange, event_type, message, mandatory=False, timeout=timeout)
         return Event(
             id_, event_type, wire.timestamp, self.source, data, wire.correlation_id, causation_id=wire.causation_id
         )

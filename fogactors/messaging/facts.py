@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from fogactors.messages import Reason
 from fogactors.tasks.logs import WITH_TRACEBACK
+from fogactors.tasks.tracing import traced
 from fogactors.text import printable
 
 _LEVELS: Final = logging.getLevelNamesMapping()
@@ -33,6 +34,7 @@ class EventFact(QueueEvent, frozen=True, kw_only=True):
     event_id: str
     event_type: str
     correlation_id: str | None = None
+    traceparent: str | None = None
 
 
 class EventRetried(EventFact, frozen=True, kw_only=True):
@@ -87,6 +89,7 @@ class RequestEvent(Struct, frozen=True, kw_only=True):
     path: str
     service: str
     request_id: str
+    traceparent: str | None = None
 
     logger = "fogactors.calls"
 
@@ -128,6 +131,6 @@ def log_event(event: object) -> None:
     logger, level = logging.getLogger(name), _LEVELS[getattr(event, "level", "info").upper()]
     if logger.isEnabledFor(level):
         trace: str | None = getattr(event, "traceback", None)
-        logger.log(
-            level, WITH_TRACEBACK, printable(str(event)), "\n" + printable(trace.rstrip(), keep="\n\t") if trace else ""
-        )
+        below = "\n" + printable(trace.rstrip(), keep="\n\t") if trace else ""
+        with traced(getattr(event, "traceparent", None)):  # where log filters look for the trace id
+            logger.log(level, WITH_TRACEBACK, printable(str(event)), below)

@@ -42,6 +42,7 @@ from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.rpc_server import check_exchanges, check_service, service_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.conversation import causation_id, correlation_id
+from fogactors.tasks.tracing import sending
 from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
@@ -151,19 +152,35 @@ class RPCClient(Connected):
         if not 0 < timeout < math.inf:
             raise ValueError(f"timeout must be a finite number of seconds above 0, not {timeout!r}")
         check_service(service)
-        session = self.session
-        clock, timers = session.actors.clock, session.actors.timers
-        deadline = clock() + timeout
         try:
             args = Raw(to_json(request))
         except BAD_VALUE as error:
             raise WireError(f"call of {service}: the request has no JSON form: {reason(error)}") from error
+        wire = RpcRequest(
+            id="",
+            service=service,
+            args=args,
+            created=datetime.now(UTC),
+            timeout_s=timeout,
+            reply_to="",
+            correlation_id=correlation_id(),
+            causation_id=causation_id(),
+        )
+        with sending(wire, service):
+            return _value(service, await self._ask(wire), returns)
+
+    async def _ask(self, request: RpcRequest) -> Delivery:
+        """Give a request its id, its reply key and the time that is left, publish it, and wait for the answer."""
+        session, service, timeout = self.session, request.service, request.timeout_s
+        clock, timers = session.actors.clock, session.actors.timers
+        deadline = clock() + timeout
         replies = self.replies
         if replies is None or not session.bus.is_open or service not in replies.known:
             replies = await self._find(service, deadline)
         id = f"{self._token}-{next(self._numbers):x}"  # noqa: A001
         left = max(deadline - clock(), 0.001)
-        message = _message(id, service, args, left, replies.key)
+        request.id, request.reply_to, request.created, request.timeout_s = id, replies.key, datetime.now(UTC), left
+        message = Message(encode(request), type="rpc_request", correlation_id=id, reply_to=replies.key, expiration=left)
         waiter = session.actors.new_waiter()
         bucket = timers.expire_at(deadline, waiter)
         call = self.calls[id] = Call(service, waiter, clock() + LOOK_AFTER_S)
@@ -186,7 +203,7 @@ class RPCClient(Connected):
             raise CallTimeout(f"call of {service}: no answer within {timeout:g} s; it may still have been carried out")
         if isinstance(outcome, FogError):
             raise outcome
-        return _value(service, cast("Delivery", outcome), returns)
+        return cast("Delivery", outcome)
 
     async def _find(self, service: str, deadline: float) -> ReplyQueue:
         """Return the queue for answers, once there is a connection on which somebody serves the service."""
@@ -301,20 +318,6 @@ async def _missing(session: Session, service: str) -> str:
 
 def _nobody_serves(service: str, why: str) -> NoSuchService:
     return NoSuchService(f"call of {service}: nobody serves it: {why}; start a server for it")
-
-
-def _message(id: str, service: str, args: Raw, left: float, reply_to: str) -> Message:  # noqa: A002
-    request = RpcRequest(
-        id=id,
-        service=service,
-        args=args,
-        created=datetime.now(UTC),
-        timeout_s=left,
-        reply_to=reply_to,
-        correlation_id=correlation_id(),
-        causation_id=causation_id(),
-    )
-    return Message(encode(request), type="rpc_request", correlation_id=id, reply_to=reply_to, expiration=left)
 
 
 def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any:

@@ -49,6 +49,7 @@ from fogactors.messaging.facts import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.threads import Place, Threads
 from fogactors.tasks.conversation import join
+from fogactors.tasks.tracing import handling
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Exchange, Queue, Topology
 
@@ -367,7 +368,10 @@ class _Serving(ConcurrentConsumer):
                     self._dropped(request, "expired")
                 return not self.is_stopping
         join(request.correlation_id or request.id, request.id)
-        answer = await self.limited(deadline - self.ctx.now(), self._run(request, call, place))
+        with handling(request, request.service) as record_error:
+            answer = await self.limited(deadline - self.ctx.now(), self._run(request, call, place))
+            if not isinstance(answer, Raw):
+                record_error(answer or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
         if answer is None:
             self._dropped(request, "late")
         else:
@@ -385,7 +389,7 @@ class _Serving(ConcurrentConsumer):
                 raise
             info = error_info(failure)
             self._failed(request, brief(info), info.traceback)
-            return replace(info, traceback=None)  # the caller may be a stranger
+            return info
         try:
             return Raw(to_json(value))
         except BAD_VALUE as error:
@@ -423,7 +427,7 @@ class _Serving(ConcurrentConsumer):
         reply = RpcReply(
             id=request.id,
             value=None if is_error else answer,
-            error=answer if is_error else None,
+            error=replace(answer, traceback=None) if is_error else None,  # the caller may be a stranger
             server=self._session.name,
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,
@@ -440,5 +444,10 @@ class _Serving(ConcurrentConsumer):
         self.ctx.emit(RequestDropped(**self._about(request), reason=reason))
 
     def _about(self, request: RpcRequest) -> dict[str, Any]:
-        service = self._server.service
-        return {"at": datetime.now(UTC), "path": self.ctx.path, "service": service, "request_id": request.id}
+        return {
+            "at": datetime.now(UTC),
+            "path": self.ctx.path,
+            "service": self._server.service,
+            "request_id": request.id,
+            "traceparent": request.traceparent,
+        }

@@ -43,6 +43,7 @@ from fogactors.tasks.conversation import join
 from fogactors.tasks.deadletter import publish_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, step_for, told_traceback
 from fogactors.tasks.times import longest_s
+from fogactors.tasks.tracing import handling
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Topology, retry_exchange
 
@@ -273,17 +274,19 @@ class Subscriber(ConcurrentConsumer):
                 place = await handler.threads.wait_place(wire.event_id)
             if waiting.cancelled_caught:
                 return None if self.is_stopping else await self._put_off(delivery, wire)
-        try:
-            join(event.correlation_id or event.event_id, event.event_id)
-            if not await self.limited(handler.timeout, handler.run(event, place)):
-                raise handler.late(place)
-        except Skip:
-            pass
-        except BaseException as error:
-            failure = self.failure_of(error)
-            if failure is None:
-                raise
-            return await self._failed(delivery, wire, failure)
+        with handling(wire, self._queue) as record_error:
+            try:
+                join(event.correlation_id or event.event_id, event.event_id)
+                if not await self.limited(handler.timeout, handler.run(event, place)):
+                    raise handler.late(place)
+            except Skip:
+                pass
+            except BaseException as error:
+                failure = self.failure_of(error)
+                if failure is None:
+                    raise
+                record_error(error_info(failure))
+                return await self._failed(delivery, wire, failure)
         self._plan.stats.handled += 1
         await self._plan.seen.mark(wire.event_id)
         return await self._ack(delivery)
@@ -320,7 +323,7 @@ class Subscriber(ConcurrentConsumer):
         info = error_info(error)
         self.ctx.emit(
             EventRetried(
-                **self._about(wire.event_id, wire.event_type, wire.correlation_id),
+                **self._about(wire.event_id, wire.event_type, wire),
                 attempt=wire.attempt,
                 error=brief(info),
                 delay_s=wait_s,
@@ -378,7 +381,7 @@ class Subscriber(ConcurrentConsumer):
             self._plan.stats.abandoned += 1
         self.ctx.emit(
             EventDeadLettered(
-                **self._about(event_id, event_type, letter.correlation_id),
+                **self._about(event_id, event_type, letter),
                 reason=letter.reason,
                 error=brief(letter.error),
                 kept=kept,
@@ -402,13 +405,14 @@ class Subscriber(ConcurrentConsumer):
             await anyio.sleep(wait_s)
             wait_s = min(2 * wait_s, REFUSED_S)
 
-    def _about(self, event_id: str, event_type: str, correlation_id: str | None) -> dict[str, Any]:
+    def _about(self, event_id: str, event_type: str, message: WireEvent | DeadLetter) -> dict[str, Any]:
         return {
             "at": _now(),
             "queue": self._queue,
             "event_id": event_id,
             "event_type": event_type,
-            "correlation_id": correlation_id,
+            "correlation_id": message.correlation_id,
+            "traceparent": message.traceparent,
         }
 
 

@@ -27,6 +27,7 @@ from fogactors.core import (
     SupervisorPaused,
 )
 from fogactors.tasks.logs import Lines, LogStyle, show_logs
+from fogactors.tasks.tracing import trace_id
 
 Level = Literal["debug", "info", "warning", "error"]
 
@@ -147,6 +148,8 @@ def _fields(event: object) -> dict[str, Any]:
             found[name], name, value = brief(failure), "traceback", failure.traceback
         elif isinstance(value, float):
             value = round(value, 4)
+        elif name == "traceparent":
+            name, value = "trace_id", trace_id(value)
         if value is not None and name != "at":
             found[_NAMES.get(name, name)] = value
     return {"actor": found.pop("path"), **found} if isinstance(event, ActorEvent) else found

@@ -36,6 +36,7 @@ from fogactors.tasks.frames import (
 from fogactors.tasks.logs import show_logs
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip
 from fogactors.tasks.task import TaskDef
+from fogactors.tasks.tracing import traced
 
 if TYPE_CHECKING:
     import io
@@ -173,7 +174,7 @@ def _run(job: Run) -> Outcome:
         definition = _find(job.module, job.name)
         policy = definition.retry
         args, kwargs = definition.fill(job.args, job.about)
-        with correlated(job.about.correlation_id, job.about.id):
+        with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
             returned = definition.fn(*args, **kwargs)
             if inspect.iscoroutine(returned):  # a plain decorator around an async function
                 import asyncio

@@ -37,6 +37,7 @@ from fogactors.tasks.routes import Routes, TierRoutes
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import longest_s, too_far, too_long
+from fogactors.tasks.tracing import sending
 from fogactors.tasks.tracker import Cancellation, Tracker, Whereabouts
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
@@ -385,16 +386,15 @@ class Submitter:
                 self._routes.retry_routing_key(queue),
                 None,
             )
-        message = Message(
-            encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
-        )
-        size = len(message.body)
-        if self._max_body is not None and size > self._max_body:
-            text = (
-                f"task {task.name} has {size} bytes, more than {self._max_body}; submit a reference to the data instead"
+        with sending(task, queue):
+            message = Message(
+                encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
             )
-            raise MessageTooLarge(text, unsent=message)
-        await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
+            size = len(message.body)
+            if self._max_body is not None and size > self._max_body:
+                text = f"task {task.name} has {size} bytes, more than {self._max_body}"
+                raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
+            await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
 
     async def _read_clock(self) -> None:
         """Read the store's clock regularly. Processes with roles do so at each heartbeat, but a client has none."""

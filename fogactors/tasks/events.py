@@ -30,6 +30,7 @@ class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
     lane_tier: str
     priority: Priority
     attempt: int
+    traceparent: str | None = None
 
 
 class TaskStarted(TaskEvent, frozen=True, kw_only=True):
@@ -201,6 +202,7 @@ class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
     task_id: str = ""
     name: str = ""
     origin: str = ""
+    traceparent: str | None = None
     error: str = ""
     traceback: str | None = None
 

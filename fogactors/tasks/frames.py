@@ -48,12 +48,13 @@ class Load(Struct, frozen=True, array_like=True, tag="load"):
 
 
 class Run(Struct, frozen=True, array_like=True, tag="run"):
-    """The command to run a task. `args`: JSON, as in `Task.args`."""
+    """The command to run a task. `args`: JSON, as in `Task.args`. `traceparent`: that of the attempt."""
 
     module: str
     name: str
     args: bytes
     about: About = About()
+    traceparent: str | None = None
 
 
 class Ready(Struct, frozen=True, array_like=True, tag="ready"):

@@ -36,6 +36,7 @@ from fogactors.tasks.frames import (
 )
 from fogactors.tasks.logs import log_style
 from fogactors.tasks.memory import Family, MemoryWatch
+from fogactors.tasks.tracing import traceparent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -202,7 +203,7 @@ class ProcessPool:
         async with self._slots:
             child = await self._lease(memory_mb)
             try:
-                outcome = await self._job(child, Run(module, name, args, about), timeout, memory_mb)
+                outcome = await self._job(child, Run(module, name, args, about, traceparent()), timeout, memory_mb)
             except BaseException:
                 await self._destroy(child)
                 raise

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.tasks.conversation import causation_id, correlation_id
+from fogactors.tasks.tracing import trace_id, traceparent
 from fogactors.text import printable, printable_json
 
 _CHATTY: Final = ("asyncio", "redis")
@@ -36,10 +37,11 @@ class LogStyle(Struct, frozen=True, array_like=True):
 def add_ids(record: logging.LogRecord) -> bool:
     """Add the ids of the current task to a log record. A filter for log handlers.
 
-    It sets `message_id`, the id of the task, event or call that is handled, and `correlation_id`. Both are empty
-    outside of any handler.
+    It sets `message_id`, the id of the task, event or call that is handled, `correlation_id` and `trace_id`.
+    They are empty outside of any handler or trace.
     """
     record.message_id, record.correlation_id = causation_id() or "", correlation_id() or ""
+    record.trace_id = trace_id(traceparent()) or getattr(record, "trace_id", "")  # applications use this name, too
     return True
 
 

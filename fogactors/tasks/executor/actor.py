@@ -37,7 +37,7 @@ from fogactors.tasks.executor.admission import (
     too_late,
     waited_s,
 )
-from fogactors.tasks.executor.attempt import Attempt, Cancelled, GaveUp, NotRun, Outcome, Succeeded
+from fogactors.tasks.executor.attempt import Attempt, Cancelled, GaveUp, NotRun, Outcome, Succeeded, error_of
 from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
@@ -55,6 +55,7 @@ from fogactors.tasks.requests import Cancel, GetLoad, Pause, PauseState, Refresh
 from fogactors.tasks.routes import TierRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_far
+from fogactors.tasks.tracing import handling
 
 KILL_S = 3.0
 """Seconds that cancelled work may take to end: a process to be reaped, a channel to be closed."""
@@ -350,6 +351,7 @@ class TierExecutor(Actor[Any]):
                 lane_tier=held.source.tier,
                 priority=held.source.priority,
                 attempt=task.attempt,
+                traceparent=task.traceparent,
                 wait_s=waited_s(task, now),
             )
         )
@@ -357,7 +359,10 @@ class TierExecutor(Actor[Any]):
         memory_mb = min(task.memory_mb or self._tier.memory_mb, config.memory_mb)
         on_abandoned = partial(self._on_abandoned, held, place)
         try:
-            outcome = await self._attempt.run(job, task, held.definition, on_abandoned, memory_mb=memory_mb)
+            with handling(task, held.delivery.queue) as record_error:
+                outcome = await self._attempt.run(job, task, held.definition, on_abandoned, memory_mb=memory_mb)
+                if not isinstance(outcome, (Succeeded, Cancelled)) and held.stopped is None:
+                    record_error(error_of(outcome))
         except asyncio.CancelledError:
             if held.stopped is None:  # the executor itself ends
                 raise

@@ -82,6 +82,17 @@ class Cancelled(Struct, frozen=True):
 Outcome = Cancelled | Succeeded | TryAgain | GaveUp | Crashed | NotRun
 
 
+def error_of(outcome: TryAgain | GaveUp | Crashed | NotRun) -> ErrorInfo:
+    """Return why an attempt did not succeed."""
+    match outcome:
+        case Crashed(text):
+            return ErrorInfo(type=ChildCrashed.__name__, message=text)
+        case NotRun(text):
+            return ErrorInfo(type=StartFailed.__name__, message=text)
+        case _:
+            return outcome.error
+
+
 class Attempt:
     """The attempts of one executor.
 

@@ -390,6 +390,7 @@ class Settler:
                 lane_tier=held.source.tier,
                 priority=held.source.priority,
                 attempt=task.attempt,
+                traceparent=task.traceparent,
                 state=result.state,
                 run_s=(result.finished - held.started).total_seconds() if held.started else 0.0,
             )
@@ -408,6 +409,7 @@ class Settler:
                 task_id=letter.task_id or "",
                 name=letter.name or "",
                 origin=letter.origin or "",
+                traceparent=letter.traceparent,
                 error=brief(letter.error),
                 traceback=letter.error and letter.error.traceback,
             )
@@ -469,6 +471,7 @@ def event_fields(held: Held, worker: str, at: datetime) -> dict[str, Any]:
         "lane_tier": held.source.tier,
         "priority": held.source.priority,
         "attempt": held.task.attempt,
+        "traceparent": held.task.traceparent,
     }
 
 
