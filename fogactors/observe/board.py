@@ -18,7 +18,7 @@ from fogactors.core import (
     SupervisorEscalated,
     SupervisorPaused,
 )
-from fogactors.messages import TaskState
+from fogactors.messages import Reason, TaskState
 from fogactors.observe.stats import Rate
 from fogactors.roles.totals import Totals
 from fogactors.tasks.events import (
@@ -54,6 +54,8 @@ class Board(Totals):
         self._now = now
         self.rate = Rate()
         """Ended tasks per second. Its clock: seconds since the epoch."""
+        self.given_up: Counter[Reason] = Counter()
+        """Tasks that this process gave up on. `dead_letters` counts only where a reaper runs."""
         self.overflows: dict[str, int] = {}
         """Messages that a mailbox refused or dropped, by path."""
         self.troubles: Counter[type] = Counter()
@@ -71,11 +73,13 @@ class Board(Totals):
         for lane in self.lanes.values():
             ended.update(lane.ended)
         # Where no executor had the task when it ended, only its dead letter tells of it.
-        return ended | Counter[TaskState]({"worker_lost": self.dead_letters["worker_lost"]})
+        return ended | Counter[TaskState]({"worker_lost": self.given_up["worker_lost"]})
 
     def count(self, event: object) -> None:
         """Count an event, and keep it if it is trouble."""
         super().count(event)
+        if isinstance(event, TaskDeadLettered):
+            self.given_up[event.reason] += 1
         if isinstance(event, (TaskEnded, TaskRefused)):
             self.rate.add(event.at.timestamp())
         elif isinstance(event, MailboxOverflow):

@@ -147,7 +147,7 @@ def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
     others = {
         "retried": sum(lane.retried for lane in lanes),
         "handed back": sum(lane.handed_back for lane in lanes),
-        "dead letters": board.dead_letters.total(),
+        "dead letters": board.given_up.total(),
         "worker crashes": sum(lane.crashed for lane in lanes),
         "abandoned threads": troubles[ThreadAbandoned],
         "actor failures": troubles[ActorExited] + troubles[RestartFailed],

@@ -49,7 +49,7 @@ from fogactors.tasks.deadletter import (
     unhandled,
     unreadable,
 )
-from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
+from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult, TaskDeadLettered
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.replay import Replay, replay_of
 from fogactors.wire.codec import decode, encode
@@ -129,7 +129,7 @@ class DLQReaper(ConsumerActor):
                 return False
             held.ended = True
         if not held.stored:
-            if not await self._publish(PARKED, letter):
+            if not await self._store_letter(letter):
                 return False
             held.stored = True
             if given_up_by_broker:  # an executor has emitted this event itself
@@ -151,10 +151,16 @@ class DLQReaper(ConsumerActor):
     async def _store_bytes(self, held: _Held, error: Exception) -> bool:
         if not held.stored:
             letter = unhandled(held.delivery, error, self._now(), self._worker)
-            if not await self._publish(PARKED, letter):
+            if not await self._store_letter(letter):
                 return False
             self._emit_given_up(letter)
         await held.delivery.ack()
+        return True
+
+    async def _store_letter(self, letter: DeadLetter) -> bool:
+        if not await self._publish(PARKED, letter):
+            return False
+        self.ctx.emit(DeadLetterStored(at=self._now(), worker=self._worker, letter_id=letter.id, reason=letter.reason))
         return True
 
     async def _end(self, result: TaskResult, reply_to: str | None) -> bool:
@@ -180,6 +186,7 @@ class DLQReaper(ConsumerActor):
                 task_id=letter.task_id or "",
                 name=letter.name or "",
                 origin=letter.origin or "",
+                traceparent=letter.traceparent,
                 error=brief(letter.error),
             )
         )

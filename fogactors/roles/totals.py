@@ -17,9 +17,9 @@ from fogactors.messages import PRIORITIES, ClusterFact, LaneTotals, Priority, Pr
 from fogactors.roles.heartbeat import HeartbeatLost, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
+    DeadLetterStored,
     DuplicateResult,
     ResultUnrecorded,
-    TaskDeadLettered,
     TaskEnded,
     TaskEvent,
     TaskHandedBack,
@@ -102,7 +102,7 @@ class Totals:
                 self._lane(event).handed_back += 1
             case WorkerCrashed():
                 self._lane(event).crashed += 1
-            case TaskDeadLettered():
+            case DeadLetterStored():  # only the reaper sees all: subscribers and task queues send no reports
                 self.dead_letters[event.reason] += 1
             case DuplicateResult():
                 self.duplicates += 1

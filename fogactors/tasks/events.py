@@ -213,6 +213,18 @@ class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
         return f"{what} of {self.origin}: given up ({self.reason}): {self.error}; it is a dead letter"
 
 
+class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
+    """The reaper has stored a dead letter, of a task or of any other message."""
+
+    letter_id: str
+    reason: Reason
+
+    level = "debug"
+
+    def __str__(self) -> str:
+        return f"dead letter {self.letter_id} ({self.reason}) is stored"
+
+
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
     """A policy has replayed a dead letter's task as this `generation`. It starts in `delay_s` seconds."""
 

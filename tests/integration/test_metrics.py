@@ -2,6 +2,7 @@
 
 import pytest
 
+from fogactors import EventBus, PermanentError
 from tests.integration.fog import connected, until
 from tests.integration.page import Scraped, free_port, shows
 
@@ -29,7 +30,7 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
             ("fogactors_tasks_ended_total", "high", "tier-executor", "succeeded", "heavy"): 1,
             ("fogactors_task_wait_seconds_count", *lane): 4,
             ("fogactors_task_run_seconds_bucket", "+Inf", *lane): 4,
-            ("fogactors_dead_letters_total", "failed", "tier-executor"): 1,
+            ("fogactors_dead_letters_total", "failed", "dlq-reaper"): 1,
             ("fogactors_tier_running_tasks", "tier-executor", "light"): 0,
             ("fogactors_store_away", "tier-executor"): 0,
             ("fogactors_queue_messages", "dlq"): 0,
@@ -52,6 +53,20 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
     await shows(port, {("fogactors_tasks_ended_total", "high", "tier-executor", "succeeded", "heavy"): 1})
     for each in (heavy, reaper, again):
         assert (await each.stop()).code == 0
+
+
+async def test_the_dead_letter_of_an_event_is_counted_from_zero(fog):
+    async def refuse(event):
+        raise PermanentError("no")
+
+    port, series = free_port(), ("fogactors_dead_letters_total", "failed", "dlq-reaper")
+    await fog.role("dlq-reaper", METRICS__INTERVAL_S="0.5")
+    await fog.role("metrics-sink", METRICS__INTERVAL_S="0.5", METRICS__PORT=str(port))
+    await shows(port, {series: 0})
+    async with EventBus(fog.services.amqp_url, source="shop") as events:
+        await events.subscribe("order.paid", refuse, group="mail")
+        await events.publish("order.paid")
+        await shows(port, {series: 1})
 
 
 async def _gone(port, key):

@@ -22,7 +22,7 @@ tests:
       - {series: 'rabbitmq_detailed_queue_messages_ready{instance="a",vhost="/fog",queue="work.shop"}', values: '0x90'}
       - {series: 'rabbitmq_detailed_queue_consumers{instance="a",vhost="/fog",queue="work.shop"}', values: '0x90'}
       # The last dead letter was an hour ago.
-      - {series: 'fogactors_dead_letters_total{node="edge-1",role="tier-executor",process="7",reason="failed"}', values: '3x90'}
+      - {series: 'fogactors_dead_letters_total{node="edge-1",role="dlq-reaper",process="7",reason="failed"}', values: '3x90'}
       - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="7"}', values: '0x90'}
       - {series: 'fogactors_store_away{node="edge-1",role="tier-executor",process="7"}', values: '0x90'}
       - {series: 'fogactors_loop_blocks_total{node="edge-1",role="tier-executor",process="7"}', values: '1x90'}
@@ -91,8 +91,8 @@ tests:
     input_series:
       - *reports
       - *reaper
-      - {series: 'fogactors_dead_letters_total{node="edge-1",role="tier-executor",process="7",reason="failed"}', values: '0x20 1x60'}
-      - {series: 'fogactors_dead_letters_total{node="edge-1",role="tier-executor",process="8",reason="expired"}', values: '_x21 2x60'}
+      - {series: 'fogactors_dead_letters_total{node="edge-1",role="dlq-reaper",process="7",reason="failed"}', values: '0x20 1x60'}
+      - {series: 'fogactors_dead_letters_total{node="edge-1",role="dlq-reaper",process="8",reason="expired"}', values: '_x21 2x60'}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 20m, exp_samples: []}
       - expr: ALERTS

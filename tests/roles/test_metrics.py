@@ -20,7 +20,7 @@ from fogactors.roles.heartbeat import HeartbeatLost
 from fogactors.roles.metrics_sink import ReportRefused
 from fogactors.roles.reporter import MetricsLost
 from fogactors.roles.reports import MetricsConfig
-from fogactors.tasks.events import ResultUnrecorded
+from fogactors.tasks.events import DeadLetterStored, ResultUnrecorded
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 from fogactors.testing.kit import eventually
@@ -108,6 +108,7 @@ async def test_the_last_report_has_all_that_happened():
         for n in range(3):
             await (await system.submit(add, n)).result(5)
         assert (await (await system.submit(fails)).outcome(5)).state == "failed"
+        await system.recorder.wait_for(DeadLetterStored)
         last = await last_of(system)
     assert totals(last).ended == {"succeeded": 3}
     assert totals(last, priority="high").ended == {"failed": 1}

@@ -11,9 +11,9 @@ from fogactors.roles.heartbeat import HeartbeatLost, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.roles.totals import BOUNDS_S, Totals
 from fogactors.tasks.events import (
+    DeadLetterStored,
     DuplicateResult,
     ResultUnrecorded,
-    TaskDeadLettered,
     TaskEnded,
     TaskHandedBack,
     TaskRefused,
@@ -66,7 +66,9 @@ def test_tasks_are_counted_by_tier_and_priority():
 
 
 def test_dead_letters_are_counted_by_reason():
-    made = counted(*(TaskDeadLettered(at=AT, worker="w", reason=each) for each in ("failed", "failed", "expired")))
+    made = counted(
+        *(DeadLetterStored(at=AT, worker="w", letter_id="1", reason=each) for each in ("failed", "failed", "expired"))
+    )
     assert made.dead_letters == {"failed": 2, "expired": 1}
 
 
