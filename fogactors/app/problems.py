@@ -5,6 +5,7 @@ A function takes the facts and yields its problems, so that a test needs no brok
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -267,7 +268,7 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     service, tier = place
     if not service:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
-    return f"fogactors worker MODULE:{service}"
+    return shlex.join(["fogactors", "worker", f"MODULE:{service}"])  # any client may name a queue
 
 
 def _is_helped(queue: QueueState, facts: Facts) -> bool:
