@@ -13,17 +13,8 @@ from typing import Any, Final, Literal
 from msgspec import Struct
 
 from fogactors.app.container import OWN_MB, memory_limit_mb, narrow
-from fogactors.app.problems import (
-    Problem,
-    broker_down,
-    cluster_member_down,
-    no_reaper,
-    no_topology,
-    no_worker,
-    store_down,
-    store_takes_no_writes,
-    wrong_clock,
-)
+from fogactors.app.problems import RULES as STATUS_RULES
+from fogactors.app.problems import Problem, dead_letters
 from fogactors.app.queues import is_up
 from fogactors.app.settings import Settings, users_of
 from fogactors.app.settings_topology import topology_of
@@ -94,20 +85,9 @@ async def read_setup(settings: Settings) -> Setup:
 
 def findings_of(setup: Setup) -> list[Problem]:
     """Return all findings: first what keeps the installation from working, then its settings."""
-    now = [problem for rule in NOW for problem in rule(setup.facts)]
+    # Dead letters are failures of the application, not of the installation.
+    now = [problem for rule in STATUS_RULES if rule is not dead_letters for problem in rule(setup.facts)]
     return now + [problem for rule in RULES for problem in rule(setup)]
-
-
-NOW: Final[tuple[Callable[[Facts], Iterator[Problem]], ...]] = (
-    broker_down,
-    cluster_member_down,
-    store_down,
-    store_takes_no_writes,
-    no_topology,
-    no_worker,
-    no_reaper,
-    wrong_clock,
-)
 
 
 # -- Redis
@@ -179,23 +159,36 @@ def tasks_taken_back_early(setup: Setup) -> Iterator[Problem]:
 
 
 def operator_policy(setup: Setup) -> Iterator[Problem]:
-    changed = [each for each in setup.differences if _kind(each) == "operator"]
-    if changed:
+    for todo, changed in _by_cure(setup, "operator").items():
         yield Problem(
-            f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0]}",
+            f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].fact}",
             "Messages may vanish or be refused though our own policies are right.",
-            "fogactors topology diff",
+            todo,
         )
 
 
 def other_topology(setup: Setup) -> Iterator[Problem]:
-    changed = [each for each in setup.differences if _kind(each) == "other"]
-    if changed:
+    for todo, changed in _by_cure(setup, "other").items():
         yield Problem(
-            f"{_count(changed, 'difference')} between the settings and the broker: {changed[0]}",
-            "Workers may refuse to start, or queues have other limits than you think.",
-            "fogactors topology diff    (then: fogactors topology apply)",
+            f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].fact}",
+            "Workers may refuse to start, or queues have other limits than you think (`fogactors topology diff`).",
+            todo,
         )
+
+
+def _by_cure(setup: Setup, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
+    """Group the differences of one kind by what ends them: `topology apply` removes nothing that others have made."""
+    clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
+    groups: dict[str, list[Difference]] = {}
+    for each in setup.differences:
+        if _kind(each) != kind:
+            continue
+        todo = each.todo or "fogactors topology apply"
+        if each.policy:
+            vhost = parse_hosts(setup.settings.bus.url).vhost
+            todo = f"{shlex.join(['rabbitmqctl', clear, '-p', vhost, each.policy])}    (or narrow its pattern)"
+        groups.setdefault(todo, []).append(each)
+    return groups
 
 
 def _kind(difference: Difference) -> Literal["timeout", "operator", "other"]:

@@ -32,9 +32,16 @@ class Difference:
     found: str
     todo: str = ""
     fatal: bool = False
+    policy: str = ""
+    """The foreign policy or operator policy that causes it."""
+
+    @property
+    def fact(self) -> str:
+        """Return the difference in words, without what to do."""
+        return f"{self.what}: wanted {self.wanted}, found {self.found}"
 
     def __str__(self) -> str:
-        return f"{self.what}: wanted {self.wanted}, found {self.found}" + (f"; {self.todo}" if self.todo else "")
+        return self.fact + (f"; {self.todo}" if self.todo else "")
 
 
 class Management:
@@ -71,8 +78,14 @@ class Management:
         return await self._call("GET", "/api/nodes", needs="the tag monitoring")
 
     async def permissions(self) -> list[dict[str, Any]]:
-        """Return what each user may do in the virtual host. Needs the tag administrator."""
-        return await self._call("GET", f"/api/vhosts/{self._vhost}/permissions", needs="the tag administrator")
+        """Return what each user may do in the virtual host. Needs the tag administrator.
+
+        A user without any virtual host is listed with empty permissions; users of other virtual hosts are left out.
+        """
+        needs = "the tag administrator"
+        rows = await self._call("GET", f"/api/vhosts/{self._vhost}/permissions", needs=needs)
+        barred = await self._call("GET", "/api/users/without-permissions", needs=needs)
+        return [*rows, *({"user": user["name"], "configure": "", "write": "", "read": ""} for user in barred)]
 
     async def apply_policies(self, topology: Topology) -> None:
         """Set the policy of each queue. Do it before the queue is declared, so that it never lives without its
@@ -95,7 +108,7 @@ class Management:
             found.extend(_policy_differences(family.queue, policies))
         for name, there in queues.items():
             if (queue := _wanted(topology, name)) is not None:
-                found.extend(_operator_differences(queue, there))
+                found.extend(_operator_differences(queue, there, policies))
         bound = {(each["source"], each["routing_key"], each["destination"]) for each in await self._list("bindings")}
         for binding in topology.bindings:
             if (binding.exchange, binding.key, binding.queue) not in bound:
@@ -203,7 +216,9 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
         default=None,
     )
     if in_force is not ours:
-        yield Difference(f"policy in force for queue {queue.name}", name, in_force["name"] if in_force else "none")
+        other = in_force["name"] if in_force else ""
+        foreign = "" if other.startswith(policy_name("")) else other
+        yield Difference(f"policy in force for queue {queue.name}", name, other or "none", policy=foreign)
 
 
 def _wanted(topology: Topology, name: str) -> Queue | None:
@@ -215,16 +230,20 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
     return Queue(name, policy=max(families, key=lambda family: len(family.prefix)).policy)
 
 
-def _operator_differences(queue: Queue, there: dict[str, Any]) -> Iterator[Difference]:
+def _operator_differences(queue: Queue, there: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
     """Yield the limits of a queue, `there` as the broker lists it, that an operator policy lowers or adds to ours."""
     if not there.get("operator_policy"):
         return
     wanted, in_force = policy_definition(queue), there["effective_policy_definition"]
     todo = f"the operator policy {there['operator_policy']} says so: ask the broker's administrator to change it"
-    for key in sorted(in_force.keys() | wanted.keys()):
-        if in_force.get(key) != wanted.get(key):
+    # The operator policy is not the cause of a value that the queue's ordinary policy has, too.
+    ordinary = next((each["definition"] for each in policies if each["name"] == there.get("policy")), wanted)
+    for key in sorted(in_force):
+        if in_force[key] not in (wanted.get(key), ordinary.get(key)):
             what = f"{key} in force for queue {queue.name}"
-            yield Difference(what, _shown(wanted.get(key)), _shown(in_force.get(key)), todo)
+            yield Difference(
+                what, _shown(wanted.get(key)), _shown(in_force[key]), todo, policy=there["operator_policy"]
+            )
 
 
 def _applies(policy: dict[str, Any], queue: Queue) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import anyio
@@ -14,6 +15,7 @@ from fogactors.app import cli
 from fogactors.app.cli.common import state
 from tests.integration.fog import Done, Fog, Services, apply_topology, own_vhost
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.services.archive import ensure_tools
 
 VARIABLES = ("FOGACTORS_TEST_AMQP_URL", "FOGACTORS_TEST_MANAGEMENT_URL", "FOGACTORS_TEST_REDIS_URL")
 
@@ -83,3 +85,29 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
         return Done(int(left.value.code or 0), printed.out, printed.err)
 
     return run
+
+
+@pytest.fixture(scope="module")
+def faketime() -> str:
+    """The library that gives a process another time of day."""
+    try:
+        anyio.run(lambda: ensure_tools(faketime="faketime"))
+    except ServiceUnavailable as missing:
+        skip_or_fail(missing)
+    [library] = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+    return str(library)
+
+
+@pytest.fixture
+def skewed(faketime: str, monkeypatch: pytest.MonkeyPatch):
+    """`with skewed("+1h"):` processes that are started in it have this clock."""
+
+    @contextmanager
+    def skewed(skew: str) -> Iterator[None]:
+        with monkeypatch.context() as patch:
+            patch.setenv("LD_PRELOAD", faketime)
+            patch.setenv("FAKETIME", skew)
+            patch.setenv("DONT_FAKE_MONOTONIC", "1")  # the machine's clock is wrong; its seconds are as long as ours
+            yield
+
+    return skewed

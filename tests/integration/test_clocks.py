@@ -6,8 +6,8 @@ from __future__ import annotations
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable
+from contextlib import ExitStack
 from pathlib import Path
 from uuid import uuid4
 
@@ -19,8 +19,6 @@ from fogactors import RPCClient, TaskQueue
 from fogactors.errors import CallTimeout, TaskExpired
 from tests.integration import clock_process
 from tests.integration.fog import DEADLINE_S, Fog, Services, submitting, until
-from tests.services import ServiceUnavailable, skip_or_fail
-from tests.services.archive import ensure_tools
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -28,32 +26,6 @@ ROOT = Path(__file__).parents[2]
 SKEWS = ("+1h", "-56y")
 RIGHT_S = 2.0
 """What delays, deadlines and calls may be wrong by."""
-
-
-@pytest.fixture(scope="module")
-def faketime() -> str:
-    """The library that gives a process another time of day."""
-    try:
-        anyio.run(lambda: ensure_tools(faketime="faketime"))
-    except ServiceUnavailable as missing:
-        skip_or_fail(missing)
-    [library] = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
-    return str(library)
-
-
-@pytest.fixture
-def skewed(faketime: str, monkeypatch: pytest.MonkeyPatch):
-    """`with skewed("+1h"):` processes that are started in it have this clock."""
-
-    @contextmanager
-    def skewed(skew: str) -> Iterator[None]:
-        with monkeypatch.context() as patch:
-            patch.setenv("LD_PRELOAD", faketime)
-            patch.setenv("FAKETIME", skew)
-            patch.setenv("DONT_FAKE_MONOTONIC", "1")  # the machine's clock is wrong; its seconds are as long as ours
-            yield
-
-    return skewed
 
 
 def start_machine(services: Services, name: str) -> subprocess.Popen[bytes]:

@@ -1,99 +1,303 @@
-"""`fogactors doctor` on services with the settings that it is to find."""
+"""`fogactors doctor` on a real RabbitMQ and a real Redis with planted faults: it finds each, and names the cure."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from urllib.parse import quote
+import os
+import shlex
+from collections.abc import Awaitable, Callable, Iterator
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import NamedTuple
 
 import anyio
 import pytest
 import redis
 
-from fogactors.wire.topology import DLQ
-from tests.integration.fog import apply_topology, connected, until
+from tests.integration.fog import DEADLINE_S, Fog
 from tests.integration.own import Own
+from tests.services import ServiceUnavailable, skip_or_fail
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 
-@pytest.fixture(scope="module")
-def own() -> Iterator[Own]:
-    with Own.open() as own:
-        anyio.run(apply_topology, own.services)
-        with redis.Redis.from_url(own.services.redis_url) as client:
-            client.config_set("appendfsync", "always")
-        queues = f"/queues/{quote(own.services.vhost, safe='')}"
+class Fault(NamedTuple):
+    """How to plant a fault, what `doctor` says of it (`*`: any text), and how its cure begins."""
 
-        def has_statistics() -> bool:
-            return any("messages_ready" in row for row in own.services.api("GET", queues))
+    plant: Callable[[Site], Awaitable[object]]
+    finding: str
+    cure: str
 
-        anyio.run(until, has_statistics, "the broker's first statistics")
-        yield own
+    def cure_in(self, findings: dict[str, str]) -> str:
+        """Return the whole cure that the findings name for this fault; empty if they do not have it."""
+        return next((todo for what, todo in findings.items() if fnmatchcase(what, self.finding)), "")
+
+
+# The faults of one list are planted together. Faults that hide each other are in different lists.
+
+CURED_BY_A_COMMAND = (
+    [
+        Fault(
+            lambda site: site.type("redis-cli CONFIG SET maxmemory-policy allkeys-lru"),
+            "Redis may throw data away *: maxmemory-policy is allkeys-lru",
+            "redis-cli CONFIG SET maxmemory-policy noeviction",
+        ),
+        Fault(
+            lambda site: site.type("redis-cli CONFIG SET appendfsync everysec"),
+            "Redis answers before its data is on disk: appendfsync is everysec",
+            "redis-cli CONFIG SET appendfsync always",
+        ),
+        Fault(
+            lambda site: site.change_policy("fog.tasks.normal", {"consumer-timeout": 60_000}),
+            "the broker waits 60 s for a task, *",
+            "fogactors topology apply",
+        ),
+        Fault(
+            lambda site: site.api("DELETE", "exchanges/%2Ffog/retry.4"),
+            "*: exchange retry.4: wanted fanout, found none",
+            "fogactors topology apply",
+        ),
+        Fault(
+            lambda site: site.shorten("tasks.normal", by="operator-policies/%2Ffog/small"),
+            "an operator policy *: max-length in force for queue tasks.normal: wanted 10000, found 2",
+            "rabbitmqctl clear_operator_policy -p /fog small",
+        ),
+        Fault(
+            lambda site: site.shorten("tasks.low_priority", by="policies/%2Ffog/theirs"),
+            "*: policy in force for queue tasks.low_priority: *, found theirs",
+            "rabbitmqctl clear_policy -p /fog theirs",
+        ),
+        Fault(
+            lambda site: site.own.broker.add_user("submitter", configure=".*", read=".*"),
+            "the broker's user submitter has other permissions *: write",
+            "rabbitmqctl set_permissions -p /fog submitter",
+        ),
+        Fault(
+            lambda site: site.api("PUT", "users/reaper", password="without-a-virtual-host", tags=""),
+            "the broker's user reaper has other permissions *: configure, write, read",
+            "rabbitmqctl set_permissions -p /fog reaper",
+        ),
+    ],
+    [
+        Fault(
+            lambda site: site.type("redis-cli CONFIG SET appendonly no"),
+            "Redis does not write its data to disk: appendonly is no",
+            "redis-cli CONFIG SET appendonly yes",
+        ),
+        Fault(
+            lambda site: site.change_policy("fog.tasks.normal", {"overflow": "drop-head"}),
+            "*: policy fog.tasks.normal overflow: wanted reject-publish, found drop-head",
+            "fogactors topology apply",
+        ),
+    ],
+)
+
+CURED_BY_A_PERSON = (
+    [
+        Fault(lambda site: site.reaper.stop(), "no dlq-reaper runs", "fogactors run dlq-reaper"),
+        Fault(
+            lambda site: site.publish("tasks.normal.heavy"),
+            "tasks.normal.heavy: 1 message waits, and nobody takes it",
+            "fogactors run tier-executor --tier heavy",
+        ),
+        Fault(
+            lambda site: site.publish("results.pending"),
+            "1 result waits in results.pending",
+            "fogactors run dlq-reaper",
+        ),
+        Fault(
+            lambda site: site.fill("tasks.normal"),
+            "tasks.normal is full: 2 of 2 messages",
+            "fogactors run tier-executor --tier light",
+        ),
+        Fault(
+            lambda site: site.start_node("edge7", clock="+1h"),
+            "the clock of edge7 is 3* s ahead of the store's",
+            "timedatectl set-ntp true",
+        ),
+        Fault(
+            lambda site: site.api("POST", "bindings/%2Ffog/e/events.topic/q/tasks.normal", routing_key="#"),
+            "*: binding of tasks.normal to events.topic: wanted none, found '#'",
+            "messages come by it as well: unbind it",
+        ),
+        Fault(
+            lambda site: site.make_classic("tasks.high_priority"),
+            "*: queue tasks.high_priority: wanted quorum, found classic",
+            "the broker refuses to change it (PRECONDITION_FAILED): empty and delete it",
+        ),
+        Fault(
+            lambda site: site.type("rabbitmqctl set_vm_memory_high_watermark 0"),
+            "* is short of memory",
+            "rabbitmq-diagnostics -n",
+        ),
+        Fault(lambda site: site.type("rabbitmqctl set_disk_free_limit 1000000GB"), "* is short of disk", "df -h /"),
+    ],
+    [
+        Fault(
+            lambda site: site.api("DELETE", "queues/%2Ffog/dlq"),
+            "the broker has no queue dlq",
+            "fogactors topology apply",
+        ),
+        Fault(
+            lambda site: site.type("redis-cli CONFIG SET maxmemory 1"),
+            "the store at * is full",
+            "redis-cli CONFIG SET maxmemory",
+        ),
+    ],
+    [
+        Fault(
+            lambda site: site.type("redis-cli REPLICAOF 127.0.0.1 1"),
+            "the store at * is a replica",
+            "let [coord] url lead to the master",
+        ),
+    ],
+    [
+        Fault(lambda site: site.own.redis.kill9(), "Redis at * refused the connection *", "redis-cli ping"),
+        Fault(
+            lambda site: site.own.broker.kill9(),
+            "the broker * cannot be reached: *",
+            "rabbitmq-diagnostics check_running",
+        ),
+    ],
+)
+
+
+async def test_doctor_finds_each_planted_fault_and_names_its_cure(site: Site):
+    await site.start()
+    for faults in CURED_BY_A_COMMAND:
+        for cure in await site.plant(faults):
+            await site.type(cure)
+        await site.examine(until=lambda: not site.findings)
+    for faults in CURED_BY_A_PERSON:
+        await site.plant(faults)
+
+
+# -- faults that need another broker or another container
+
+
+@pytest.mark.versions
+async def test_doctor_finds_priority_levels_on_a_broker_that_has_none(fog: Fog):
+    (fog.folder / "actors.toml").write_text('[queues.jobs]\npriority = "levels"\n')
+    is_old = fog.services.api("GET", "/overview")["rabbitmq_version"].startswith("4.0.")
+    cures = (await doctor(fog)).values()
+    assert ('install RabbitMQ 4.3, or set priority = "bands"' in cures) == is_old
 
 
 @pytest.fixture
-def found(own, command):
-    """Return a function that runs the command, and returns its findings without the missing dlq-reaper."""
-
-    def run() -> list[str]:
-        done = command("doctor", "--json", services=own.services)
-        answer = json.loads(done.out)
-        assert (done.code, done.err, answer["unchecked"]) == (1, "", [])
-        first, *rest = [problem["what"] for problem in answer["problems"]]
-        assert first == "no dlq-reaper runs"
-        return rest
-
-    return run
-
-
-def test_a_good_installation_has_no_finding(found):
-    assert found() == []
-
-
-def test_a_redis_that_loses_data_is_found(own, found):
-    with redis.Redis.from_url(own.services.redis_url) as client:
-        client.config_set("maxmemory-policy", "allkeys-lru")
-        client.config_set("appendfsync", "everysec")
-        lines = found()
-        client.config_set("maxmemory-policy", "noeviction")
-        client.config_set("appendfsync", "always")
-    assert [line.partition(": ")[2] for line in lines] == [
-        "maxmemory-policy is allkeys-lru",
-        "appendfsync is everysec",
-    ]
+def small_container() -> Iterator[tuple[str, ...]]:
+    """Provide the words that run a program in a control group with 600 MiB of memory."""
+    parent, limit = Path("/sys/fs/cgroup"), "memory.max"
+    try:
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            if ":memory:/" in line:  # version 1; in a container the top is its own group
+                own = parent / "memory" / line.partition(":/")[2]
+                parent, limit = own if own.exists() else parent / "memory", "memory.limit_in_bytes"
+        group = parent / f"fogactors-doctor-{os.getpid()}"
+        group.mkdir()
+    except OSError as error:
+        skip_or_fail(ServiceUnavailable(f"cannot create a control group: {error}"))
+    try:
+        (group / limit).write_text("600M")
+        yield "sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")
+    finally:
+        group.rmdir()
 
 
-def test_an_operator_policy_that_shortens_a_queue_is_found(own, found):
-    path = f"/operator-policies/{quote(own.services.vhost, safe='')}/small"
-    policy = {"pattern": r"^tasks\.normal$", "definition": {"max-length": 2}, "apply-to": "queues"}
-    own.services.api("PUT", path, policy)
-    queue = f"/queues/{quote(own.services.vhost, safe='')}/tasks.normal"
-    # The broker's list of queues is up to 5 s old.
-    anyio.run(until, lambda: own.services.api("GET", queue).get("operator_policy") == "small", "the policy is in force")
-    [line] = found()
-    own.services.api("DELETE", path)
-    assert line.startswith("an operator policy changes 1 limit of our queues: max-length in force for queue tasks")
+async def test_doctor_finds_a_container_smaller_than_its_largest_tier(small_container, fog: Fog):
+    assert "docker update --memory 1216m CONTAINER" in (await doctor(fog, via=small_container)).values()
 
 
-def test_a_broker_that_takes_tasks_back_too_early_is_found(own, command):
-    done = command("doctor", services=own.services, BUS__CONSUMER_TIMEOUT_S="7260")
-    assert done.code == 1
-    assert "the broker waits 1800 s for a task" in done.out
-    assert "  > fogactors topology apply\n" in done.out
-
-
-def test_what_cannot_be_looked_at_is_said(own, command):
-    done = command("doctor", services=own.services, BUS__MANAGEMENT_URL="http://nobody:x@127.0.0.1:1")
+async def test_doctor_names_what_it_cannot_check(fog: Fog):
+    done = await fog.run("doctor", BUS__MANAGEMENT_URL="http://nobody:x@127.0.0.1:1")
     assert "\nnot checked: topology: the management API at http://127.0.0.1:1 " in done.out
 
 
-async def _delete(own: Own) -> None:
-    async with connected(own.services) as bus:
-        await bus.delete(DLQ)
+# -- the installation
 
 
-def test_a_missing_queue_is_found(own, command):
-    anyio.run(_delete, own)
-    done = command("doctor", services=own.services)
-    assert f"the broker has no queue {DLQ}\n" in done.out
+async def doctor(fog: Fog, via: tuple[str, ...] = ()) -> dict[str, str]:
+    """Run the command, and return its findings with their cures."""
+    done = await fog.run("doctor", "--json", via=via)
+    assert done.err == ""
+    findings = {problem["what"]: problem["todo"] for problem in json.loads(done.out)["problems"]}
+    assert done.code == (1 if findings else 0)
+    return findings
+
+
+@pytest.fixture
+def site(tmp_path: Path, skewed) -> Iterator[Site]:
+    with Own.open(settings={"collect_statistics_interval": "500"}) as own:
+        fog = Fog(own.services, tmp_path)
+        yield Site(own, fog, skewed)
+        fog.clean_up()
+
+
+class Site:
+    """An installation to break. `findings`: those of the last run of `doctor`."""
+
+    def __init__(self, own: Own, fog: Fog, skewed) -> None:
+        self.own = own
+        self.findings: dict[str, str] = {}
+        self._fog = fog
+        self._skewed = skewed
+
+    async def start(self) -> None:
+        await self.type("redis-cli CONFIG SET appendfsync always")
+        self.reaper = await self._fog.role("dlq-reaper")
+        await self.examine(until=lambda: not self.findings)
+
+    async def examine(self, until: Callable[[], bool]) -> None:
+        """Run `doctor` until a condition holds: the management API's figures are some seconds old."""
+        deadline = anyio.current_time() + DEADLINE_S
+        while anyio.current_time() < deadline:
+            self.findings = await doctor(self._fog)
+            if until():
+                return
+        pytest.fail(f"doctor finds {json.dumps(self.findings, indent=2)}")
+
+    async def plant(self, faults: list[Fault]) -> set[str]:
+        """Plant faults, wait until `doctor` names the cure of each, and return these cures."""
+        for fault in faults:
+            assert not fault.cure_in(self.findings), f"found before it was planted: {fault.finding}"
+            await fault.plant(self)
+        await self.examine(until=lambda: all(each.cure_in(self.findings).startswith(each.cure) for each in faults))
+        return {fault.cure_in(self.findings) for fault in faults}
+
+    async def type(self, line: str) -> None:
+        """Run a command as an operator would, without the remark behind it."""
+        program, *words = shlex.split(line.partition("    (")[0])
+        if program == "redis-cli":
+            with redis.Redis.from_url(self.own.redis.url) as client:
+                client.execute_command(*words)
+        elif program == "rabbitmqctl":
+            await self.own.broker.ctl(*words)
+        else:
+            await self._fog.run(*words)
+
+    async def api(self, method: str, path: str, **body: object):
+        return await self.own.broker.api(method, f"/api/{path}", body or None)
+
+    async def change_policy(self, name: str, changes: dict[str, object]) -> None:
+        policy = await self.api("GET", f"policies/%2Ffog/{name}")
+        policy["definition"] |= changes
+        await self.api("PUT", f"policies/%2Ffog/{name}", **policy)
+
+    async def shorten(self, queue: str, by: str) -> None:
+        await self.api("PUT", by, pattern=f"^{queue}$", definition={"max-length": 2}, priority=1000)
+
+    async def publish(self, queue: str) -> None:
+        message = {"properties": {}, "payload": "{}", "payload_encoding": "string"}
+        await self.api("POST", "exchanges/%2Ffog/amq.default/publish", routing_key=queue, **message)
+
+    async def fill(self, queue: str) -> None:
+        await self.publish(queue)
+        await self.publish(queue)
+        await self.change_policy(f"fog.{queue}", {"max-length": 2})
+
+    async def make_classic(self, queue: str) -> None:
+        await self.api("DELETE", f"queues/%2Ffog/{queue}")
+        await self.api("PUT", f"queues/%2Ffog/{queue}", durable=True, arguments={"x-queue-type": "classic"})
+
+    async def start_node(self, name: str, clock: str) -> None:
+        with self._skewed(clock):
+            await self._fog.role("heartbeat", NODE__NAME=name)

@@ -97,7 +97,14 @@ def test_diff_names_each_thing_that_was_changed_by_hand(command, bare):
         "binding of tasks.normal to tasks.direct: wanted 'normal', found none",
     }
     as_json = json.loads(command("topology", "diff", "--json").out)
-    other = {"what": "queue tasks.normal", "wanted": "quorum", "found": "classic", "todo": REPLACE, "fatal": True}
+    other = {
+        "what": "queue tasks.normal",
+        "wanted": "quorum",
+        "found": "classic",
+        "todo": REPLACE,
+        "fatal": True,
+        "policy": "",
+    }
     assert other in as_json
 
     refused = command("topology", "apply")
