@@ -13,6 +13,7 @@ from typing import Final, Literal, Protocol, runtime_checkable
 
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import LetterIndex
+from fogactors.coord.schedules import ScheduleStore
 from fogactors.messages import Beat, TaskResult
 
 RESULT_TTL_S = 900.0
@@ -216,6 +217,11 @@ class Coord(Protocol):
     @property
     def letters(self) -> LetterIndex:
         """The index of the dead letters."""
+        ...
+
+    @property
+    def schedules(self) -> ScheduleStore:
+        """The schedules of all services."""
         ...
 
     # -- notices: published at most once, and never repeated

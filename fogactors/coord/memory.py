@@ -39,6 +39,7 @@ from fogactors.coord.base import (
 )
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
+from fogactors.coord.schedules import MemorySchedules, ScheduleTable
 from fogactors.errors import CoordUnavailable, LeaseLost
 from fogactors.journal import Journal
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
@@ -126,6 +127,7 @@ class MemoryStore:
         relay: also gets each notice, with its channel: for listeners in other processes.
         notices_lost: the number of notices lost by the switch or because a listener did not read.
         letters: the index of the dead letters.
+        schedules: the schedules of all services.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -136,6 +138,7 @@ class MemoryStore:
         self.relay: Callable[[str, str], None] | None = None
         self.notices_lost = 0
         self.letters = LetterTable()
+        self.schedules = ScheduleTable()
         self._results: _Expiring[bytes] = _Expiring(clock)
         """Encoded, which takes a third of the memory."""
         self._cancelled: _Expiring[tuple[str, int]] = _Expiring(clock)
@@ -173,6 +176,7 @@ class MemoryStore:
         restore("cancelled", self._cancelled, tuple[str, int])
         restore("claim", self._claims, Claim)
         restore("attempt", self._attempts, tuple[AttemptStart, set[str]])
+        self.schedules.keep(journal)
         self._journal = journal
 
     async def saved(self) -> None:
@@ -279,6 +283,7 @@ class MemoryCoord:
         self._closed = False
         self._subscriptions: set[MemoryObjectSendStream[str]] = set()
         self._letters = MemoryLetters(store.letters, self._reach)
+        self.schedules = MemorySchedules(store.schedules, self._reach, store.saved)
 
     async def _reach(self, *, storing: bool = False) -> MemoryStore:
         await checkpoint()

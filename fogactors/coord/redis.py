@@ -12,6 +12,7 @@
 | `fog:beat:<node>:<role>`, listed in `fog:beats` | string | JSON of a `Beat` |
 | `rabbitmq:node:<node>:heartbeat` | string | the last heartbeat of a RabbitMQ node, as a Unix time |
 | `fog:dlq:*` | | the index of the dead letters, see `redis_letters.py` |
+| `fog:schedule:*` | | the schedules, see `schedules.py` |
 
 Redis must not evict keys (`maxmemory-policy noeviction`).
 """
@@ -56,6 +57,7 @@ from fogactors.coord.base import (
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import LetterIndex
 from fogactors.coord.redis_letters import RedisLetters
+from fogactors.coord.schedules import RedisSchedules
 from fogactors.errors import CoordRefused, CoordUnavailable, LeaseLost, WireError
 from fogactors.messages import Beat, TaskResult
 from fogactors.wire.codec import decode, encode
@@ -108,6 +110,7 @@ class RedisCoord:
         self._closed = False
         self._subscriptions: set[_Notices] = set()
         self._letters = RedisLetters(self._run)
+        self.schedules = RedisSchedules(self._run)
         self._clock = _CLOCKS.setdefault(url, Clock())
 
     async def open(self, timeout: float = 10.0) -> None:

@@ -21,6 +21,7 @@ from fogactors.calls import from_json, to_json
 from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, AttemptStart, BeatWriter, Claim, Lease, Notices, Recorded
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
+from fogactors.coord.schedules import ScheduleStore
 from fogactors.errors import (
     CoordError,
     CoordRefused,
@@ -60,6 +61,7 @@ class ServedCoord:
         self._is_closed = False
         self._listeners: set[MemoryObjectSendStream[str]] = set()
         self.letters = cast("LetterIndex", _Letters(self, "letters", LetterIndex))
+        self.schedules = cast("ScheduleStore", _Part(self, "schedules", ScheduleStore))
         self.clock = Clock(is_shared=True)  # the broker listens on this machine alone
 
     async def open(self, timeout: float = 10.0) -> None:

@@ -46,6 +46,7 @@ _METHODS: Final = (
 )
 _PARTS: Final = {
     "letters": ("position", "mark", "get", "sweep"),
+    "schedules": ("get", "swap", "upcoming", "ids"),
 }
 """The attributes of `Coord` that have methods of their own."""
 

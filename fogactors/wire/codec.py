@@ -62,10 +62,10 @@ class _Plan:
 
 
 def _mentions(annotation: Any, wanted: type) -> bool:
-    """Return whether a field's type is `wanted`, or a union or `Annotated` of it. A list of it does not count."""
+    """Return whether a field's type is `wanted`, or a union or `Annotated` of it. A sequence of it does not count."""
     if annotation is wanted:
         return True
-    return get_origin(annotation) is not list and any(_mentions(each, wanted) for each in get_args(annotation))
+    return get_origin(annotation) not in (list, tuple) and any(_mentions(each, wanted) for each in get_args(annotation))
 
 
 @cache

@@ -1,0 +1,58 @@
+"""The contract of `ScheduleStore`, for all implementations."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from msgspec import Raw
+
+from fogactors.coord.schedules import Definition, Schedule, Template, Timing
+
+pytestmark = pytest.mark.asyncio
+
+AT = datetime(2027, 1, 1, 0, 0, 0, 123_456, tzinfo=UTC)
+ID = "shop/report"
+
+
+def stored(schedule_id: str, revision: str, wake_s: float = 0) -> Schedule:
+    definition = Definition(timing=Timing(every_s=5), task=Template(name="report", args=Raw(b'{"a":[1,null]}')))
+    wake = AT + timedelta(seconds=wake_s)
+    return Schedule(id=schedule_id, revision=revision, definition=definition, next_due=AT, wake=wake, outbox=(AT,))
+
+
+async def test_only_the_first_of_two_writers_of_one_revision_wins(coord, other):
+    assert await coord.schedules.swap(ID, "", stored(ID, "a"))
+    assert not await other.schedules.swap(ID, "", stored(ID, "b"))
+    assert await other.schedules.swap(ID, "a", stored(ID, "c"))
+    assert not await coord.schedules.swap(ID, "a", stored(ID, "d"))
+    assert not await coord.schedules.swap(ID, "a", None)
+    assert await coord.schedules.get(ID) == stored(ID, "c")
+
+
+async def test_a_repeated_swap_has_the_same_answer(coord):
+    for revision, new in (("", stored(ID, "a")), ("a", stored(ID, "b")), ("b", None)):
+        assert await coord.schedules.swap(ID, revision, new)
+        assert await coord.schedules.swap(ID, revision, new)
+
+
+async def test_a_deleted_schedule_leaves_nothing_and_a_late_writer_does_not_restore_it(coord):
+    await coord.schedules.swap(ID, "", stored(ID, "a"))
+    await coord.schedules.swap(ID, "a", None)
+    assert not await coord.schedules.swap(ID, "a", stored(ID, "b"))
+    assert await coord.schedules.get(ID) is None
+    assert await coord.schedules.ids("", 10) == []
+    assert await coord.schedules.upcoming("shop", AT.timestamp(), 10) == []
+
+
+async def test_upcoming_schedules_are_those_of_one_service_by_wake_time(coord):
+    for each, wake_s in (("shop/a", 2), ("shop/b", 0), ("shop/c", 3), ("shop-2/a", 0)):
+        await coord.schedules.swap(each, "", stored(each, "a", wake_s))
+    at = AT.timestamp()
+    assert await coord.schedules.upcoming("shop", at + 2, 10) == [(at, "shop/b"), (at + 2, "shop/a")]
+    assert await coord.schedules.upcoming("shop", at + 2, 1) == [(at, "shop/b")]
+
+
+async def test_ids_come_in_pages(coord):
+    for each in ("b/a", "a/b", "a/a"):
+        await coord.schedules.swap(each, "", stored(each, "a"))
+    assert await coord.schedules.ids("", 2) == ["a/a", "a/b"]
+    assert await coord.schedules.ids("a/b", 2) == ["b/a"]
