@@ -230,6 +230,10 @@ class ChildCrashed(TaskError):
     """A worker process died in the middle of a task."""
 
 
+class ScheduleError(ConfigError):
+    """A schedule is invalid, does not exist, or cannot be changed in this way."""
+
+
 class DeadLetterMissing(FogError):
     """There is no dead letter of this id, or its time in the stream is over."""
 

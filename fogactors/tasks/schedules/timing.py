@@ -1,0 +1,180 @@
+"""The due times of a cron line or an interval.
+
+Daylight saving time follows Debian's cron(8). A line with a fixed hour and minute runs right after a lost hour, and
+only once in a repeated one. A line whose hour or minute begins with `*` follows real time.
+
+cronsim gets only wall-clock times. With a time zone it returns a time in the past when it starts in a repeated hour,
+and it loses runs where the clock changes by half an hour.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, tzinfo
+from difflib import get_close_matches
+from itertools import count, islice, takewhile
+from typing import Any, Final, TypedDict, get_args
+from zoneinfo import ZoneInfo, available_timezones
+
+from cronsim import CronSim, CronSimError
+from msgspec import ValidationError, convert
+from msgspec.structs import replace
+
+from fogactors.coord.schedules import Missed, Overlap, Timing
+from fogactors.errors import ScheduleError
+from fogactors.tasks.times import utc_now
+
+UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
+LONGEST_S: Final = 366 * 86_400
+MISSED_LIMIT: Final = 1000
+"""The largest `missed_max`: the due times that wait are part of the schedule in the store."""
+COUNT_LIMIT: Final = 20_000
+"""Due times of a cron line that are counted one by one. More would block the event loop for too long."""
+SEARCH_YEARS: Final = 50
+
+
+class TimingOptions(TypedDict, total=False):
+    """The options of a schedule. `Service.every` describes them."""
+
+    seconds: float
+    minutes: float
+    hours: float
+    days: float
+    tz: str
+    overlap: Overlap
+    missed: Missed
+    missed_within_s: float
+    missed_max: int
+
+
+def make_timing(cron: str, options: TimingOptions) -> Timing:
+    """Return the timing that a cron line or an interval describes. Raises `ScheduleError` if it is invalid."""
+    given: dict[str, Any] = dict(options)
+    if unknown := given.keys() - TimingOptions.__optional_keys__:
+        raise ScheduleError(f"there is no option {min(unknown)}; options of the task go to its own decorator")
+    interval = [(given.pop(unit), unit_s) for unit, unit_s in UNITS_S.items() if unit in given]
+    if not isinstance(cron, str) or bool(cron) == bool(interval):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise ScheduleError('give either a cron line, such as "30 2 * * *", or an interval, such as minutes=5')
+    try:
+        # Converted, because a value of another type could be written to the store, but not read back.
+        timing = convert({"cron": " ".join(cron.split()), **given}, Timing)
+        every_s = round(sum(convert(amount, float) * unit_s for amount, unit_s in interval), 6)
+    except ValidationError as error:
+        raise ScheduleError(_wrong_policy(given) or f"an option has the wrong type: {error}") from None
+    if not 0 < timing.missed_within_s <= LONGEST_S:
+        raise ScheduleError(f"missed_within_s must be above 0 and at most a year, not {timing.missed_within_s:g}")
+    if not 1 <= timing.missed_max <= MISSED_LIMIT:
+        raise ScheduleError(f"missed_max must be from 1 to {MISSED_LIMIT}, not {timing.missed_max}")
+    if cron:
+        _check_cron(timing)
+    elif not 1 <= every_s <= LONGEST_S or every_s % 1:
+        raise ScheduleError(f"an interval must be whole seconds, from one second to a year, not {every_s:g} s")
+    elif timing.tz != "UTC":
+        raise ScheduleError('an interval has no time zone; for a time of day use a cron line, such as "30 2 * * *"')
+    return replace(timing, every_s=int(every_s))
+
+
+def _wrong_policy(given: dict[str, Any]) -> str:
+    for option, known in (("overlap", get_args(Overlap)), ("missed", get_args(Missed))):
+        if option in given and given[option] not in known:
+            return f"{option} must be one of {', '.join(known)}, not {given[option]!r}"
+    return ""
+
+
+def _check_cron(timing: Timing) -> None:
+    fields, now = timing.cron.split(), utc_now()
+    if len(fields) != 5:
+        raise ScheduleError(f"the cron line {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
+    try:
+        for at, field in enumerate(fields):  # one by one, because cronsim calls February 30 a bad day of the month
+            CronSim("* " * at + field + " *" * (4 - at), now)
+    except CronSimError as error:
+        raise ScheduleError(f"cannot read the cron line {timing.cron!r}: {str(error).lower()}") from None
+    next_due(timing, now)
+
+
+def describe(timing: Timing) -> str:
+    """Return a timing in words: `30 2 * * * Europe/Berlin` or `every 5 minutes`."""
+    if timing.cron:
+        return f"{timing.cron} {timing.tz}"
+    unit = next(unit for unit, unit_s in UNITS_S.items() if timing.every_s % unit_s == 0)
+    amount = timing.every_s // UNITS_S[unit]
+    return f"every {unit[:-1]}" if amount == 1 else f"every {amount} {unit}"
+
+
+# -- due times
+
+
+def next_due(timing: Timing, after: datetime) -> datetime:
+    """Return the first due time after a time, in UTC. Raises `ScheduleError` if there is none."""
+    try:
+        return next(due_times(timing, after))
+    except (StopIteration, CronSimError):
+        raise ScheduleError(f"the cron line {timing.cron!r} never fires; check its day, month and weekday") from None
+
+
+def due_since(timing: Timing, first: datetime, now: datetime, most: int) -> tuple[list[datetime], int]:
+    """Return the latest `most` due times from `first` up to `now`, and how many there are in all."""
+
+    def up_to_now(after: datetime) -> Iterator[datetime]:
+        return takewhile(lambda due: due <= now, due_times(timing, after))
+
+    # The window grows backwards, so that the cost does not depend on the length of an outage.
+    start, window, latest = now, timedelta(minutes=1), deque[datetime]()
+    while start > first and len(latest) < most:
+        start, window = max(first, now - window), 2 * window
+        latest = deque(up_to_now(start), most)
+    if len(latest) < most:
+        return [first, *latest], 1 + len(latest)
+    if timing.every_s:
+        return list(latest), 1 + int(now.timestamp() // timing.every_s - first.timestamp() // timing.every_s)
+    return list(latest), 1 + sum(1 for _ in islice(up_to_now(first), COUNT_LIMIT - 1))
+
+
+def due_times(timing: Timing, after: datetime) -> Iterator[datetime]:
+    """Yield the due times after a time, in order and in UTC. Raises `ScheduleError` for an unknown time zone."""
+    if not timing.every_s:
+        return _cron_times(timing.cron, _zone(timing.tz), after.astimezone(UTC))
+    # Counted from 1970, so that restarts and deploys do not move them.
+    numbers = count(int(after.timestamp() // timing.every_s) + 1)
+    return (datetime.fromtimestamp(number * timing.every_s, UTC) for number in numbers)
+
+
+def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
+    is_fixed = not any(field.startswith("*") for field in cron.split()[:2])
+    start = after.astimezone(zone).replace(tzinfo=None)
+    instants = _instants(start, zone)
+    start -= instants[-1] - instants[0]  # in a repeated hour, earlier wall-clock times may still be ahead
+    found: list[datetime] = []
+    for wall in CronSim(cron, start):
+        if wall.year > after.year + SEARCH_YEARS:  # each match is in a lost hour
+            return
+        while not (instants := _instants(wall, zone)) and is_fixed:
+            wall += timedelta(minutes=1)
+        for instant in instants[:1] if is_fixed else instants:
+            heapq.heappush(found, instant)
+        # The second pass of a repeated hour stays in the heap until the first pass is over.
+        while instants and found and found[0] <= instants[0]:
+            if (due := heapq.heappop(found)) > after:
+                after = due
+                yield due
+
+
+def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
+    """Return the times in UTC at which the clocks of a zone show `wall`: none, one or two (see PEP 495)."""
+    first, second = (wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1))
+    return sorted({first, second}) if first <= second else []
+
+
+def _zone(name: str) -> tzinfo:
+    if name == "UTC":  # needs no database of time zones
+        return UTC
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        known = available_timezones()
+        near = get_close_matches(name, known, n=1)
+        hint = f"did you mean {near[0]}?" if near else "use a name such as Europe/Berlin"
+        raise ScheduleError(f"there is no time zone {name!r}; {hint if known else 'install tzdata'}") from None
