@@ -96,7 +96,7 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     store's clock. `wait_s`: seconds until it may start, from this publish on, for a reader that does not know the
     store's time. `unknown_s`: seconds that it has waited in delay queues for an executor that knows its name. `level`:
     0 to 10, in a queue of a user's own. `time_limit`: seconds of one attempt. `cpu`: cores, `memory_mb`: MiB, both of
-    one attempt; absent means the tier's share.
+    one attempt; absent means the tier's share. `due`: the due time of a schedule's run.
     """
 
     schema: str = _schema("task/1")
@@ -118,6 +118,7 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     not_before: UTC | None = None
     wait_s: Seconds | None = None
     deadline: UTC | None = None
+    due: UTC | None = None
     time_limit: Seconds | None = None
     idempotency_key: Text | None = None
     correlation_id: Text | None = None
@@ -313,6 +314,8 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         store_away: whether the store is unavailable, so that results go to `results.pending`.
         stopped: whether this is its last report, because it was stopped in order.
         loop_blocks: how often its event loop was blocked for longer than `[heartbeat] loop_blocked_s`.
+        runs_missed: due times of schedules that had no run because no worker could submit one in time.
+        runs_skipped: those that had none because an earlier run was unfinished.
         cluster: how many facts of each kind a sentinel sees now.
         broker_exits: how often the sentinel's broker has ended by itself.
         queues: the messages that wait in some queues.
@@ -327,6 +330,8 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     stopped: bool = False
     restarts: Count = 0
     loop_blocks: Count = 0
+    runs_missed: Count = 0
+    runs_skipped: Count = 0
     duplicates: Count = 0
     dead_letters: dict[Reason, Count] = {}
     cluster: dict[ClusterFact, Count] = {}

@@ -25,6 +25,7 @@ from fogactors.bus.base import Delivery, Message
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.memory import MemoryBus
 from fogactors.coord import Coord, MemoryStore
+from fogactors.coord.schedules import Schedule
 from fogactors.errors import QueueFull, TopologyMismatch
 from fogactors.messages import TaskResult
 from fogactors.messaging.rpc_server import RPCServer
@@ -239,7 +240,7 @@ def _message(delivery: Delivery) -> Message:
 
 
 async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
-    """Copy results, cancellations and idempotency keys, each for the time that it has left."""
+    """Copy results, cancellations and idempotency keys, each for the time that it has left, and schedules."""
     new = make_store(url, "migrate")
     try:
         await new.open()
@@ -251,6 +252,7 @@ async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
                 [(*cancelled, left_s, results.get(cancelled[0])) for _, cancelled, left_s in old.entries("cancelled")],
             ),
             "idempotency keys": (_copy_claim, old.entries("claims")),
+            "schedules": (_copy_schedule, [old.schedules.get(each) for each in old.schedules.bodies]),
         }
         for copy, entries in kinds.values():
             for at in range(0, len(entries), AT_ONCE):
@@ -273,6 +275,10 @@ async def _copy_cancellation(new: Coord, entry: tuple[str, int, float, tuple[Tas
         )
         known = ended, 1.0
     await new.cancel(known[0], ttl_s=known[1], keep_s=left_s)
+
+
+async def _copy_schedule(new: Coord, schedule: Schedule) -> None:
+    await new.schedules.swap(schedule.id, "", schedule)  # only if absent: workers there may have gone on already
 
 
 async def _copy_claim(new: Coord, entry: tuple[str, Any, float]) -> None:

@@ -17,6 +17,7 @@ from fogactors.app.services import Embedded, Services, part_for, role_body
 from fogactors.app.settings import Settings
 from fogactors.bus import Bus, QueueDepth
 from fogactors.coord import Coord
+from fogactors.coord.schedules import Definition
 from fogactors.core import (
     CANCEL_GRACE_S,
     ActorSystem,
@@ -44,6 +45,8 @@ from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.replay import DlqConfig, DlqPolicy
 from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.schedules.manage import ScheduleClient
+from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire import Topology
 
@@ -61,6 +64,7 @@ class Program:
     services: Services
     tiers: tuple[str, ...]
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
+    _drain_began: anyio.Event = field(default_factory=anyio.Event)
 
     @classmethod
     @asynccontextmanager
@@ -138,6 +142,32 @@ class Program:
         for tier in self.tiers:
             await self.system.ref(ROOT).ask(StartChild(executor_tree(context, tier)), timeout=START_S)
 
+    async def schedule(self, routes: ServiceRoutes, declared: Mapping[str, Definition]) -> None:
+        """Submit the runs of a service's schedules: the declared ones, and those that are added at run time."""
+        context, settings, name = self.context, self.settings, f"scheduler-{routes.service}"
+        bus = context.make_bus(name)
+        scheduler = Scheduler(
+            service=routes.service,
+            declared=declared,
+            coord=context.coord,
+            client=ScheduleClient(context.coord),
+            bus=bus,
+            submitter=Submitter(
+                bus,
+                context.coord,
+                context.tiers,
+                publish_timeout_s=settings.bus.publish_timeout_s,
+                max_time_limit_s=settings.bus.max_time_limit_s,
+                routes=routes,
+            ),
+            emit=self.system.events.emit,
+            time_limit_s=settings.tasks.time_limit_s,
+            result_ttl_s=settings.coord.result_ttl_s,
+            is_draining=self._drain_began.is_set,
+        )
+        tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=lambda: SchedulerActor(scheduler)))
+        await self.system.ref(ROOT).ask(StartChild(tree), timeout=START_S)
+
     async def drain(self) -> None:
         """Drain all executors at the same time. A supervisor stops its children one by one, so without this several
         full executors in one process would need the sum of their drains."""
@@ -147,6 +177,7 @@ class Program:
                 # Forgotten as well: a link that fails while it or another tier drains must not bring it back.
                 await supervisor.ask(RemoveChild(EXECUTOR), timeout)
 
+        self._drain_began.set()
         async with self._draining, anyio.create_task_group() as drains:
             for path, supervisor in self.system.supervisors.items():
                 for child in supervisor.children:

@@ -27,34 +27,46 @@ import logging
 import os
 import re
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from importlib import import_module
 from traceback import extract_tb
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
 import anyio
 from anyio.lowlevel import RunVar
 from msgspec.structs import replace
 
 from fogactors.calls import Function
-from fogactors.errors import ConfigError, CoordUnavailable, TaskDefinitionError, TopologyMismatch
+from fogactors.errors import ConfigError, CoordUnavailable, ScheduleError, TaskDefinitionError, TopologyMismatch
 from fogactors.tasks.conversation import correlation_id
 from fogactors.tasks.frames import is_worker_process
 from fogactors.tasks.handle import Handle
 from fogactors.tasks.place import waiting
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.resources import Resource, Use, opened, with_resources
-from fogactors.tasks.task import TaskCall, TaskDecorator, TaskDef
+from fogactors.tasks.task import AsyncTaskDef, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
 from fogactors.tasks.tracing import traced
 
 if TYPE_CHECKING:
     from types import TracebackType
 
     from fogactors.app.blocking import BlockingService
+    from fogactors.app.program import Program
+    from fogactors.app.schedules import Schedules
     from fogactors.app.settings import Settings
     from fogactors.messages import TaskResult
     from fogactors.messaging.event import Event
@@ -65,6 +77,8 @@ if TYPE_CHECKING:
     from fogactors.tasks.client import Submitter
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.tasks.routes import ServiceRoutes
+    from fogactors.tasks.schedules.manage import ScheduleClient
+    from fogactors.tasks.schedules.timing import TimingOptions
     from fogactors.tasks.tracker import Cancellation, Whereabouts
     from fogactors.testing import Fog
 
@@ -72,6 +86,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+D = TypeVar("D", bound=TaskDef[..., Any])
 F = TypeVar("F", bound=Callable[..., Any])
 
 BLOCKED_S: Final = 5.0
@@ -93,6 +108,7 @@ class Link:
 
     submitter: Submitter
     session: Session
+    schedules: ScheduleClient
     drain: Callable[[], Awaitable[None]] | None = None
 
 
@@ -125,6 +141,17 @@ class _Subscription:
     uses: dict[str, Use]
     group: str
     options: dict[str, Any]
+
+
+class _EveryDecorator(Protocol):
+    @overload
+    def __call__(self, fn: D, /) -> D: ...  # pyright: ignore[reportOverlappingOverload]
+    @overload
+    def __call__(  # pyright: ignore[reportOverlappingOverload]
+        self, fn: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> AsyncTaskDef[P, R]: ...
+    @overload
+    def __call__(self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
 
 
 class _RpcDecorator(Protocol):
@@ -228,6 +255,52 @@ class Service:
         resource = Resource[Any](function)
         self._resources.append(resource)
         return resource
+
+    def every(
+        self,
+        cron: str = "",
+        *,
+        name: str | None = None,
+        args: Mapping[str, Any] | None = None,
+        **options: Unpack[TimingOptions],
+    ) -> _EveryDecorator:
+        """Run a task on a schedule: `@shop.every("30 2 * * *", tz="Europe/Berlin")` or `@shop.every(minutes=5)`.
+
+        Each due time makes one task, however many workers there are. A plain function becomes a task; for retries and
+        other options put `@shop.task(...)` below this decorator.
+
+        Args:
+            cron: five fields, as in crontab(5).
+            name: by default the function's. At most 100 letters, digits and `_ . : @ -`.
+            args: the arguments of each run, by name.
+            seconds, minutes, hours, days: an interval, instead of a cron line.
+            tz: the time zone of the cron line; by default UTC.
+            overlap: for a due time while the last run is unfinished: `skip` it (the default), `queue` one run,
+                `allow` both, or `replace` the old run.
+            missed: for due times that no worker saw within a minute: run the latest `once` (the default), run `all`,
+                or `skip` them.
+            missed_within_s: how late the run of `once` may be, in seconds; by default a day.
+            missed_max: how many runs `all` makes up for; by default the latest 100.
+
+        Raises:
+            ScheduleError: an option is invalid, the cron line never fires, or another schedule has the name.
+        """
+        if callable(cron):
+            raise ScheduleError('every needs a time, as in every("30 2 * * *") or every(minutes=5)')
+
+        def define(fn: Any) -> Any:
+            task = cast("TaskDef[..., Any]", fn if isinstance(fn, TaskDef) else self.task(fn))
+            self.schedules.declare(name or task.__name__, task, args or {}, cron, options)
+            return task
+
+        return define
+
+    @cached_property
+    def schedules(self) -> Schedules:
+        """Return its schedules, to add, list, run, pause and remove them at run time."""
+        from fogactors.app.schedules import Schedules
+
+        return Schedules(self, self._run)
 
     def on(
         self,
@@ -389,10 +462,11 @@ class Service:
         async def connect() -> AsyncGenerator[Link]:
             async with Session.open(system.url, self.name) as session, self.serving(session):
                 with self.at_home():
-                    yield Link(system.submitter, session, system.stop)
+                    yield Link(system.submitter, session, system.scheduler.client, system.stop)
 
+        schedules = self.schedules.declared()
         options = {"registry": self.registry, "serve": tuple(tier.name for tier in TIERS), **options}
-        async with opened(self._resources), fog(**options) as system:
+        async with opened(self._resources), fog(service=self.name, schedules=schedules, **options) as system:
             await self._open(here, connect())
             async with self:
                 yield system
@@ -459,6 +533,7 @@ class Service:
         from fogactors.messaging.stores import close_store, make_store
         from fogactors.roles import WORK
         from fogactors.tasks.client import Submitter
+        from fogactors.tasks.schedules.manage import ScheduleClient
 
         if is_worker_process():  # it has none of the variables `FOGACTORS_*`, because passwords are among them
             raise ConfigError(
@@ -508,8 +583,10 @@ class Service:
             )
             await stack.enter_async_context(submitter)
             if program is None:
-                yield Link(submitter, session)
+                yield Link(submitter, session, ScheduleClient(coord))
                 return
+            if self.registry.names():
+                await self.start_scheduler(program)
 
             async def drain() -> None:
                 await program.drain()
@@ -520,7 +597,7 @@ class Service:
                     _log.warning(text, self.name, left)
 
             with self.at_home():
-                yield Link(submitter, session, drain)
+                yield Link(submitter, session, ScheduleClient(coord), drain)
 
     # -- for workers
 
@@ -529,6 +606,10 @@ class Service:
         from fogactors.tasks.routes import ServiceRoutes
 
         return ServiceRoutes(self.name, tuple(tier.name for tier in settings.tiers))
+
+    async def start_scheduler(self, program: Program) -> None:
+        """Let a worker submit the runs of the service's schedules. Raises `ScheduleError` for an invalid one."""
+        await program.schedule(self.routes(program.settings), self.schedules.declared(program.settings.schedules))
 
     def resources(self, stop: anyio.Event) -> AbstractAsyncContextManager[None]:
         """Hold the resources open, for a worker: it waits until they can be opened, or `stop` is set."""

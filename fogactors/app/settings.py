@@ -29,6 +29,7 @@ from fogactors.app.settings_topology import (
     topology_conflicts,
 )
 from fogactors.bus.hosts import parse_hosts
+from fogactors.coord.schedules import Missed, Overlap, Timing
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
 from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
@@ -51,6 +52,10 @@ Name = Annotated[
 Service = Annotated[
     str,
     Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
+]
+ScheduleId = Annotated[
+    str,
+    Meta(pattern=r"^[a-z0-9_-]{1,50}/[A-Za-z0-9_.:@-]{1,100}\Z", description='"<service>/<name>", as in "shop/report"'),
 ]
 Sha256 = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hexadecimal digits")]
 
@@ -231,6 +236,31 @@ class EventsSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleSettings:
+    """A schedule of a service. `Service.every` describes the keys."""
+
+    name: ScheduleId
+    task: str
+    args: dict[str, Any] | None = None
+    cron: str = ""
+    every_s: Delay = 0.0
+    tz: str = Timing().tz
+    overlap: Overlap = Timing().overlap
+    missed: Missed = Timing().missed
+    missed_within_s: Seconds = Timing().missed_within_s
+    missed_max: Count = Timing().missed_max
+
+    def timing(self) -> Timing:
+        """Return its due times and policies. Raises `ConfigError`."""
+        from fogactors.tasks.schedules.timing import make_timing  # here, because most commands need no cron
+
+        if bool(self.cron) == bool(self.every_s):
+            raise ConfigError("give either cron or every_s")
+        options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
+        return make_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UserSettings:
     """A user of the broker and of Redis. `fogactors.wire.access` derives its permissions from its roles.
 
@@ -301,6 +331,7 @@ class Settings:
     exchanges: tuple[ExchangeSettings, ...] = ()
     queues: tuple[QueueSettings, ...] = ()
     policies: tuple[PolicySettings, ...] = ()
+    schedules: tuple[ScheduleSettings, ...] = ()
     users: tuple[UserSettings, ...] = DEFAULT_USERS
     shutdown: ShutdownSettings = ShutdownSettings()
     log: LogSettings = LogSettings()
@@ -497,6 +528,11 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
     yield from _tls_conflicts(settings.tls)
     yield from topology_conflicts(settings)
     yield from _user_conflicts(settings)
+    for schedule in settings.schedules:
+        try:
+            schedule.timing()
+        except ConfigError as error:
+            yield (dotted("schedules", schedule.name),), str(error)
     budget_s, drain_s = settings.shutdown.budget_s, settings.executor.drain_s
     if budget_s <= drain_s:
         text = f"{budget_s} is not more than [executor] drain_s = {drain_s}; a drain could not end in time"

@@ -239,6 +239,8 @@ def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
             return f"one of {', '.join(str(value) for value in info.values if value != '')}"
         case inspect.VarTupleType():
             return "a list of text"
+        case inspect.UnionType(types=(inspect.DictType(), *_)):
+            return "a table"
         case inspect.BoolType():
             return "true or false"
         case inspect.IntType():

@@ -97,6 +97,7 @@ def _processes(alive: list[Seen]) -> Iterator[Metric]:
     restarts = CounterMetricFamily("fogactors_actor_restarts", "Incarnations after the first", labels=PROCESS)
     duplicates = CounterMetricFamily("fogactors_duplicate_results", "Ends of tasks that had ended", labels=PROCESS)
     letters = CounterMetricFamily("fogactors_dead_letters", "Given up on", labels=(*PROCESS, "reason"))
+    dropped = CounterMetricFamily("fogactors_runs_dropped", "Due times without a run", labels=(*PROCESS, "reason"))
     facts = GaugeMetricFamily("fogactors_cluster_facts", "How many such facts are seen", labels=(*PROCESS, "fact"))
     exits = CounterMetricFamily("fogactors_broker_exits", "Servers that ended by themselves", labels=PROCESS)
     for seen in alive:
@@ -110,9 +111,11 @@ def _processes(alive: list[Seen]) -> Iterator[Metric]:
         blocks.add_metric(seen.labels, seen.process.loop_blocks)
         restarts.add_metric(seen.labels, seen.process.restarts)
         duplicates.add_metric(seen.labels, seen.process.duplicates)
+        dropped.add_metric((*seen.labels, "missed"), seen.process.runs_missed)
+        dropped.add_metric((*seen.labels, "skipped"), seen.process.runs_skipped)
         for reason in get_args(Reason):
             letters.add_metric((*seen.labels, reason), seen.process.dead_letters.get(reason, 0))
-    yield from (resident, away, stopped, blocks, restarts, duplicates, letters, facts, exits)
+    yield from (resident, away, stopped, blocks, restarts, duplicates, letters, dropped, facts, exits)
 
 
 def _tiers(alive: list[Seen]) -> Iterator[Metric]:

@@ -28,6 +28,7 @@ from fogactors.tasks.events import (
     TaskStarted,
     WorkerCrashed,
 )
+from fogactors.tasks.schedules.rules import RunsMissed, RunsSkipped
 
 BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
 """Seconds: from the cost of a queue to the default time limit of a task."""
@@ -57,6 +58,8 @@ class Totals:
         self.restarts = 0
         """Incarnations of actors after the first."""
         self.loop_blocks = 0
+        self.runs_missed = 0
+        self.runs_skipped = 0
         self.store_away: set[str] = set()
         """Workers that cannot record results at the moment, and `_HEARTBEAT` if heartbeats cannot be written."""
         self._incarnation = secrets.token_hex(4)
@@ -74,6 +77,8 @@ class Totals:
             store_away=bool(self.store_away),
             restarts=self.restarts,
             loop_blocks=self.loop_blocks,
+            runs_missed=self.runs_missed,
+            runs_skipped=self.runs_skipped,
             duplicates=self.duplicates,
             dead_letters=self.dead_letters,
             cluster=dict(Counter(what for what, _, _ in self._cluster)),
@@ -112,6 +117,10 @@ class Totals:
                 (self.store_away.add if event.away else self.store_away.discard)(_HEARTBEAT)
             case LoopBlocked():
                 self.loop_blocks += 1
+            case RunsMissed():
+                self.runs_missed += event.dropped
+            case RunsSkipped():
+                self.runs_skipped += event.dropped
             case ClusterChanged():
                 fact = (event.what, event.about, event.detail)
                 (self._cluster.add if event.on else self._cluster.discard)(fact)

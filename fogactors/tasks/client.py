@@ -228,7 +228,7 @@ class Submitter:
             delay_s: the same, as seconds from now.
             deadline_s: seconds from now in which the task must start.
             fields: other fields of `Task`. The definition of the task is not known here, so set its priority and
-                retries, too.
+                retries, too. `task_id` replaces the id that the submitter would choose.
 
         Raises:
             FogError: what `submit` raises, except for errors that need the task's definition.
@@ -249,6 +249,7 @@ class Submitter:
         deadline_s: float | None,
         cpu: float | None = None,
         memory_mb: int | None = None,
+        task_id: str | None = None,
         **fields: Any,
     ) -> str:
         if tier is None and cpu is None and memory_mb is None:
@@ -256,7 +257,7 @@ class Submitter:
         else:
             tier = tier or self._tiers.smallest_for(cpu, memory_mb).name
             self._tiers.amount(tier, cpu, memory_mb)
-        id_ = f"{self.id}-{next(self._number):x}"
+        id_ = task_id or f"{self.id}-{next(self._number):x}"
         times = self._times(not_before, delay_s, deadline_s)
         message = Task(id=id_, name=name, args=args, tier=tier, cpu=cpu, memory_mb=memory_mb, **times, **fields)
         message.origin = self._route(message.priority, tier).queue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
@@ -49,11 +50,12 @@ class About(Struct, frozen=True, array_like=True):
     attempt: int = 1
     max_attempts: int = 1
     correlation_id: str = ""
+    due: datetime | None = None
 
     @classmethod
     def of(cls, task: Task) -> About:
         """Return the data of the next attempt of a task."""
-        return cls(task.id, task.attempt, max(1, task.max_attempts), task.correlation_id or task.id)
+        return cls(task.id, task.attempt, max(1, task.max_attempts), task.correlation_id or task.id, task.due)
 
 
 class Context(Reporting):
@@ -68,10 +70,11 @@ class Context(Reporting):
         max_attempts: how many attempts there may be.
         correlation_id: the id of the conversation that the task belongs to. Everything that the task publishes and
             submits belongs to the same conversation.
+        due: for the run of a schedule its due time in UTC, however late it starts; otherwise `None`.
         log: a standard logger with the task's name. Its messages are in the worker's log, with the task's ids.
     """
 
-    __slots__ = ("attempt", "correlation_id", "id", "log", "max_attempts")
+    __slots__ = ("attempt", "correlation_id", "due", "id", "log", "max_attempts")
 
     def __init__(
         self,
@@ -80,12 +83,14 @@ class Context(Reporting):
         max_attempts: int = 1,
         correlation_id: str = "",
         name: str = "",
+        due: datetime | None = None,
     ) -> None:
         super().__init__()
         self.id = id
         self.attempt = attempt
         self.max_attempts = max_attempts
         self.correlation_id = correlation_id
+        self.due = due
         self.log = logging.getLogger(name)
 
     def __repr__(self) -> str:
@@ -94,7 +99,7 @@ class Context(Reporting):
     @classmethod
     def of(cls, about: About, name: str) -> Context:
         """Return the context of one attempt, and make its progress available to `progress_of`."""
-        context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name)
+        context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due)
         keep(about.id, context)
         return context
 

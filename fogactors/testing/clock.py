@@ -71,13 +71,13 @@ class SkewedClock:
     """A clock that runs in real time, and that the test can move ahead.
 
     `now` and `monotonic` show the same time, as a time of day and in seconds. Tasks that sleep by this clock are not
-    woken when it moves; `MemoryBroker.clock_moved` tells a broker.
+    woken when it moves; `MemoryBroker.clock_moved` tells a broker. `start` is the first time of day, by default now.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, start: datetime | None = None) -> None:
         self.skew_s = 0.0
         self._start = time.monotonic()
-        self._start_of_day = datetime.now(UTC)
+        self._start_of_day = datetime.now(UTC) if start is None else start.astimezone(UTC)
 
     def monotonic(self) -> float:
         return time.monotonic() + self.skew_s

@@ -20,10 +20,10 @@ another task was waited for.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -31,7 +31,9 @@ import anyio
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
 from fogactors.coord import Coord, MemoryCoord, MemoryStore
+from fogactors.coord.schedules import Definition
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
+from fogactors.messages import TaskResult
 from fogactors.messaging.embedded import name_broker
 from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
 from fogactors.roles.reports import MetricsConfig, MetricsServer, Reports
@@ -41,6 +43,9 @@ from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.replay import DlqConfig
 from fogactors.tasks.requests import GetLoad
+from fogactors.tasks.schedules.manage import ScheduleClient
+from fogactors.tasks.schedules.rules import RunSubmitted
+from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.clock import SkewedClock
@@ -79,6 +84,8 @@ class Fog:
     registry: Registry
     failures: Failures
     url: str
+    scheduler: Scheduler
+    _runs: list[RunSubmitted]
     urgent: list[object] = field(default_factory=list[object])
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -103,6 +110,40 @@ class Fog:
         somebody waits."""
         self.clock.advance(seconds)
         self.broker.clock_moved()
+
+    async def run_schedules(
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: float = 5.0
+    ) -> list[TaskResult]:
+        """Move the clock ahead from one due time to the next, and wait for the runs at each. Return their results.
+
+        Schedules run only in here, so that they disturb no other test. Time that `advance` skips is an outage of all
+        workers. To submit what is due without waiting for it, call `await fog.scheduler.tick()`.
+
+        Raises:
+            AssertionError: a run cannot be submitted, or has not ended within `timeout` real seconds.
+        """
+        end = self.now() + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+        results: list[TaskResult] = []
+        # Its time stops at the end. Otherwise runs that take longer than their interval would never let this return.
+        scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.coord, lambda: min(self.now(), end)))
+        while True:
+            await scheduler.tick(self.store.schedules.bodies)
+            schedules = await scheduler.client.list()
+            if failed := next((each for each in schedules if each.error), None):
+                raise AssertionError(f"schedule {failed.id}: cannot submit runs: {failed.error}")
+            if runs := sorted(self._runs, key=lambda run: (run.due, run.schedule)):
+                self._runs.clear()
+                results += [await self._wait_for_run(run.task_id, timeout) for run in runs]
+                continue
+            due = min((each.next_run for each in schedules if each.next_run and each.next_run <= end), default=None)
+            self.advance(max(0.0, ((due or end) - self.now()).total_seconds()))
+            if due is None:
+                return results
+
+    async def _wait_for_run(self, task_id: str, timeout: float) -> TaskResult:
+        # The submitter is notified only of tasks whose ids it has chosen. For others it polls once a second.
+        await eventually(lambda: self.store.result(task_id) is not None, f"the end of {task_id}", timeout)
+        return await self.submitter.wait(task_id, timeout)
 
     def executor(self, tier: str = "light") -> Ref[Any]:
         return self.actors.ref(f"fogactors/tier-executor-{tier}/executor")
@@ -175,6 +216,9 @@ async def fog(
     max_body: int = 4 * 1024 * 1024,
     skip_delays: bool = True,
     seed: int = 0,
+    start: datetime | None = None,
+    service: str = "",
+    schedules: Mapping[str, Definition] | None = None,
     **executor: Any,
 ) -> AsyncGenerator[Fog]:
     """Start a system and stop it on leaving. `serve`: the tiers that have an executor. `executor`: fields of
@@ -182,6 +226,7 @@ async def fog(
     plain clients. `broker_node`: the RabbitMQ node that beats with the heartbeat. `dlq`: what becomes of dead letters,
     by their reason. `metrics`: how often a process reports, and where `metrics-sink` serves; without it neither
     happens. `skip_delays=False`: delays take their time, or as long as the test wants, by `Fog.advance`.
+    `start`: the first time of day of the clock. `service`, `schedules`: for `Fog.run_schedules`.
 
     A restart is allowed more often, and a pause is shorter, than a program would have it. Raises `AssertionError` on
     leaving when failures are left that `Fog.fail_next` has armed.
@@ -193,7 +238,7 @@ async def fog(
     # Nobody else can know a name that this process does not: a mistyped one fails at once.
     alone = {"unknown_for_s": 0.0}
     settings: dict[str, Any] = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, **alone} | executor
-    clock, failures = SkewedClock(), Failures()
+    clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
     async with MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None) as broker:
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
@@ -229,6 +274,19 @@ async def fog(
         ):
             recorder = EventRecorder(events)
             await actors.start(up_tree(context, roles, serve))
+            runs: list[Any] = []
+            events.subscribe(runs.append, lambda kind: kind is RunSubmitted)
+            scheduler = Scheduler(
+                service=service,
+                declared=schedules or {},
+                coord=context.coord,
+                client=ScheduleClient(context.coord, clock.now),
+                bus=bus,
+                submitter=submitter,
+                emit=events.emit,
+                time_limit_s=context.executor(tiers[0].name).time_limit_s,
+            )
+            await scheduler.declare()
             yield Fog(
                 actors,
                 broker,
@@ -242,6 +300,8 @@ async def fog(
                 registry,
                 failures,
                 url,
+                scheduler,
+                runs,
                 urgent,
             )
     # Outside of all that runs, and only where the test itself came to its end: the first error is the one to see.

@@ -107,6 +107,7 @@ _RETRY: Final = tuple(retry_exchange(step) for step in RETRY_STEPS_S)
 _BEATS: Final = ("fog:beat:*", "fog:beats")
 _ENDS: Final = ("fog:result:*", "fog:attempt:*")
 _LETTERS: Final = ("fog:dlq:*",)
+_SCHEDULES: Final = "fog:schedule:*"
 _DONE: Final = ("fog:done:*",)
 _CLUSTER_EVENTS: Final = "fog:cluster:events"
 _ALL: Final = ".*"
@@ -170,15 +171,16 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         sees=(WORK_PREFIX,),
         control=True,
-        keys=_SUBMITTER.keys,
+        keys=(*_SUBMITTER.keys, _SCHEDULES),
         channels=_SUBMITTER.channels,
     ),
+    # It publishes the runs of schedules, and cancels those that are replaced.
     "task-worker": Grant(
-        write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY),
+        write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL),
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         makes=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled"),
+        keys=(*_BEATS, *_ENDS, "fog:cancelled", _SCHEDULES),
         channels=_DONE,
     ),
     "event-publisher": Grant(write=(EVENTS,)),
@@ -192,7 +194,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(_ALL,),
         control=True,
         broker_tags=("monitoring",),
-        keys=(*_SUBMITTER.keys, *_BEATS, "%R~rabbitmq:*", "%R~fog:*"),
+        keys=(*_SUBMITTER.keys, *_BEATS, _SCHEDULES, "%R~rabbitmq:*", "%R~fog:*"),
         channels=(*_DONE, _CLUSTER_EVENTS),
     ),
     "admin": Grant(everything=True, broker_tags=("administrator",), keys=("*",), channels=("*",), redis_admin=True),

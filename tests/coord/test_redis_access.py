@@ -71,6 +71,8 @@ MAY = {
     "admin": SUBMITS | BEATS | CLUSTER | NOTICES,
     "redis-admin": SUBMITS | BEATS | CLUSTER | NOTICES,
 }
+for each in ("task-submitter", "task-worker", "operator", "admin", "redis-admin"):
+    MAY[each] = MAY[each] | {"swap_schedule"}
 
 
 def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
@@ -106,6 +108,7 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
         "mark": lambda: coord.letters.mark(FATE),
         "get": lambda: coord.letters.get("a"),
         "scan": scan,
+        "swap_schedule": lambda: coord.schedules.swap("shop/report", "", None),
         "sweep": lambda: coord.letters.sweep(AT),
         "acquire": lambda: coord.acquire(CLUSTER_MASTER, NODE, 1),
         "acquire_stopping": lambda: coord.acquire(CLUSTER_STOPPING, NODE, 1),

@@ -9,7 +9,7 @@ import sys
 import tomllib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 from secrets import token_urlsafe
@@ -366,6 +366,33 @@ async def test_the_users_of_a_service_may_do_all_that_it_does(fog: Fog, walled: 
     assert (done.code, done.out.strip()) == (0, "41"), f"{done} {worker}"
     await until(lambda: "heard 20" in worker.out, f"the event, in {worker}")
     assert (await worker.stop()).code == 0
+
+
+SCHEDULED = """
+import asyncio
+
+from fogactors import Service
+
+service = Service("{name}")
+
+
+@service.every(seconds=2, overlap="replace")
+async def endless() -> None:
+    try:
+        await asyncio.Event().wait()
+    finally:
+        print("replaced", flush=True)
+"""
+
+
+async def test_a_worker_submits_and_replaces_runs_and_an_operator_controls_them(fog: Fog, walled: Walled):
+    name = f"app_{uuid4().hex[:8]}"
+    (fog.folder / f"{name}.py").write_text(SCHEDULED.format(name=name))
+    login = walled.services.as_user(walled.users["worker"].name, walled.users["worker"].password)
+    worker = fog.start("worker", f"{name}:service", services=replace(login, redis_url=walled.redis.url_of("worker")))
+    await until(lambda: "replaced" in worker.out, "a replaced run")
+    assert (await fog.run("schedule", "pause", f"{name}/endless", **walled.as_("operator"))).code == 0
+    assert "paused" in (await fog.run("schedule", "list", name, **walled.as_("operator"))).out
 
 
 CALLS = """

@@ -34,6 +34,7 @@ from fogactors.wire import fog_topology
 from fogactors.wire.topology import PARKED, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.app.test_cli import start, wait_line
+from tests.coord.test_contract_schedules import stored
 from tests.integration.fog import Fog, Services, connected, store, until
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -235,6 +236,16 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert (await new.cancelled())[two] == 0
         claim = await new.claim(key, "another", ttl_s=60)
         assert (claim.task_id, claim.confirmed) == (one, True)
+
+
+async def test_schedules_are_copied_and_a_repeated_step_does_not_turn_them_back(services):
+    old = stored(f"s{uuid4().hex}/report", "old")
+    async with running(services) as up, store(services) as new:
+        await up.coord.schedules.swap(old.id, "", old)
+        await up.move("store")
+        assert await new.schedules.swap(old.id, "old", stored(old.id, "later"))
+        await up.move("store")
+        assert await new.schedules.get(old.id) == stored(old.id, "later")
 
 
 # -- the command

@@ -147,7 +147,7 @@ class Mortal:
 
 def _gone(name: str) -> None:
     kind, _, method = name.partition(".")
-    if kind in ("coord", "letters"):
+    if kind in ("coord", "letters", "schedules"):
         raise CoordUnavailable(f"{name}: the process is dead")
     if kind == "bus" and method != "close":
         raise BusUnavailable(f"{name}: the process is dead")
@@ -203,6 +203,10 @@ class _MortalBus(_Hooked):
 
 
 class _MortalCoord(_Hooked):
+    @property
+    def schedules(self) -> Any:
+        return _Hooked("schedules", cast("Coord", self._target).schedules, self._mortal)
+
     @property
     def letters(self) -> Any:
         return _Hooked("letters", cast("Coord", self._target).letters, self._mortal)

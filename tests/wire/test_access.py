@@ -104,7 +104,7 @@ def test_a_worker_may_create_task_queues_and_a_submitter_only_check_them():
         assert matched(kind, queues) == set(queues[:2])
     exchanges = ["tasks.direct", "taskqueues.topic"]
     assert matched(worker.read, exchanges) == matched(asker.write, exchanges) == {"taskqueues.topic"}
-    assert matched(worker.write, exchanges) == set()
+    assert matched(worker.write, exchanges) == {"taskqueues.topic"}
     assert matched(asker.configure, queues) == matched(asker.read, queues) == set()
     assert asker.may_see("work.research.tasks")
 

@@ -36,6 +36,7 @@ _COMMANDS: Final = {
     "pause": "control:pause",
     "resume": "control:resume",
     "drain": "control:drain",
+    "schedule": "schedule:schedule",
     "dlq": "dlq:dlq",
     "topology": "topology:topology",
     "probe": "probe:probe",

@@ -223,6 +223,8 @@ async def _serve(
         largest = [tier for tier in settings.tiers if tiers is None or tier.name in tiers][-1]
         if text := narrow(largest.name, largest.memory_mb, memory_limit_mb()):
             print(f"fogactors: {text}", file=sys.stderr)
+    for each in filter(None, (service, *others)):
+        each.schedules.declared(settings.schedules)  # an invalid one is refused before any task starts
     events = Events()
     log = Log(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     if not show:  # the display has the terminal to itself, and shows what went wrong
@@ -260,6 +262,7 @@ async def _serve(
             ):
                 if service and service.registry.names():
                     await _declare(program, service)
+                    await service.start_scheduler(program)
                 await _until_stopped(program, events, stopping, name, show=show)
         beside.cancel_scope.cancel()
     return stopping.code
@@ -305,6 +308,7 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
             await _declare(program, service)  # also without tasks: programs find the service by its queues
             if service.registry.names():
                 await program.add(service.routes(program.settings), service.registry)
+                await service.start_scheduler(program)
             say(f"worker-{service.name} is up")
             await stop.wait()
             await program.drain()  # before the resources close

@@ -1,0 +1,198 @@
+"""List and change schedules. This needs only the store: no broker, and none of the application's code."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from copy import copy
+from datetime import datetime
+from typing import Final, TypeVar
+
+from msgspec import Raw, Struct
+
+from fogactors.coord.base import Coord
+from fogactors.coord.schedules import Definition, Run, Schedule
+from fogactors.errors import CoordUnavailable, ScheduleError
+from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
+from fogactors.tasks.schedules.timing import describe, next_due
+
+S = TypeVar("S", bound=Schedule | None)
+
+PAGE: Final = 1000
+"""Ids in one answer of the store."""
+TRIES: Final = 50
+"""How often a change is computed again because another client has written first."""
+
+
+class ScheduleStatus(Struct, frozen=True, kw_only=True):
+    """A schedule as people see it.
+
+    Attributes:
+        id: `<service>/<name>`.
+        task: the name of its task.
+        args: the task's arguments, as a JSON object.
+        when: its cron line and time zone, or its interval, in words.
+        is_declared: whether it comes from code or settings, and was not added at run time.
+        next_run: the next due time; `None` while paused. It is in the past while no worker submits runs.
+        last_run: the latest run, if there was one.
+        waiting: runs that wait for the end of the last one, or for a worker.
+        missed: due times that had no run because no worker could submit one in time.
+        skipped: due times that had no run because an earlier one was unfinished.
+        error: why its runs cannot be submitted; usually empty.
+    """
+
+    id: str
+    task: str
+    args: Raw
+    when: str
+    is_declared: bool
+    is_paused: bool
+    next_run: datetime | None
+    last_run: Run | None
+    waiting: int
+    missed: int
+    skipped: int
+    error: str
+
+    @classmethod
+    def of(cls, schedule: Schedule) -> ScheduleStatus:
+        """Return the status of a stored schedule."""
+        return cls(
+            id=schedule.id,
+            task=schedule.definition.task.name,
+            args=schedule.definition.task.args,
+            when=describe(schedule.definition.timing),
+            is_declared=schedule.declared is not None,
+            is_paused=schedule.is_paused,
+            next_run=None if schedule.is_paused else schedule.next_due,
+            last_run=schedule.last,
+            waiting=len(schedule.waiting) + (schedule.requested is not None),
+            missed=schedule.missed,
+            skipped=schedule.skipped,
+            error=schedule.error,
+        )
+
+
+class ScheduleClient:
+    """A client for the schedules of all services. All methods raise `CoordError`.
+
+    Args:
+        coord: the store.
+        now: returns the time of day; by default that of the store.
+    """
+
+    def __init__(self, coord: Coord, now: Callable[[], datetime] | None = None) -> None:
+        self._coord = coord
+        self._now = now or coord.clock.now
+
+    async def list(self, service: str = "") -> list[ScheduleStatus]:
+        """Return the schedules of one service, by default of all, sorted by id."""
+        store, found = self._coord.schedules, list[ScheduleStatus]()
+        after = prefix = f"{service}/" if service else ""
+        while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix)]:
+            found += [ScheduleStatus.of(schedule) for each in ids if (schedule := await store.get(each))]
+            after = ids[-1]
+        return found
+
+    async def run(self, schedule_id: str) -> str:
+        """Ask for an extra run, also of a paused schedule, and return the id of its task.
+
+        A worker submits it within a second. It waits for an unfinished run, unless overlaps are allowed. While it
+        waits, further calls return the same id.
+
+        Raises:
+            ScheduleError: there is no such schedule.
+        """
+        due = await self.now()
+        due = due.replace(microsecond=due.microsecond or 1)  # so that no regular run has its id
+
+        def request(schedule: Schedule, now: datetime) -> None:
+            if schedule.last is None or schedule.last.due != due:  # otherwise only the store's answer was lost
+                schedule.requested = schedule.requested or due
+
+        return run_id(schedule_id, (await self._edit(schedule_id, request)).requested or due)
+
+    async def pause(self, schedule_id: str) -> ScheduleStatus:
+        """Submit no more runs until `resume`. An unfinished run goes on. Raises `ScheduleError` as `run` does."""
+
+        def pause(schedule: Schedule, now: datetime) -> None:
+            schedule.is_paused = True
+
+        return ScheduleStatus.of(await self._edit(schedule_id, pause))
+
+    async def resume(self, schedule_id: str) -> ScheduleStatus:
+        """End a pause. Its due times get no runs. Raises `ScheduleError` as `run` does."""
+
+        def resume(schedule: Schedule, now: datetime) -> None:
+            if schedule.is_paused:
+                schedule.is_paused = False
+                schedule.next_due = next_due(schedule.definition.timing, now)
+
+        return ScheduleStatus.of(await self._edit(schedule_id, resume))
+
+    async def add(self, schedule_id: str, definition: Definition) -> None:
+        """Add a schedule, or change its definition. Raises `ScheduleError` for one that workers declare."""
+
+        async def add(schedule: Schedule | None, now: datetime) -> Schedule:
+            _check_undeclared(schedule, now)
+            added = define(schedule, schedule_id, definition, now)
+            added.declared = None
+            return added
+
+        await self.update(schedule_id, add)
+
+    async def remove(self, schedule_id: str) -> bool:
+        """Remove a schedule, and return whether it existed. Raises `ScheduleError` for one that workers declare."""
+        existed = False
+
+        async def remove(schedule: Schedule | None, now: datetime) -> None:
+            nonlocal existed
+            existed = schedule is not None
+            _check_undeclared(schedule, now)
+
+        await self.update(schedule_id, remove)
+        return existed
+
+    async def now(self) -> datetime:
+        """Return the store's time. This machine's own clock may be wrong by years."""
+        if not self._coord.clock.is_shared:
+            await self._coord.read_clock()
+        return self._now()
+
+    async def update(self, schedule_id: str, change: Callable[[Schedule | None, datetime], Awaitable[S]]) -> S:
+        """Change a schedule atomically, and return it.
+
+        Args:
+            schedule_id: the schedule.
+            change: takes a copy of it and the time, and returns its next state; `None` stands for no schedule. It is
+                called again if another client has written first.
+        """
+        for _ in range(TRIES):
+            old, now = await self._coord.schedules.get(schedule_id), await self.now()
+            new = await change(copy(old), now)
+            if new == old:
+                return new
+            if new is not None:
+                new.revision, new.wake = secrets.token_hex(8), wake_time(new, now)
+            if await self._coord.schedules.swap(schedule_id, old.revision if old else "", new):
+                return new
+        raise CoordUnavailable(f"cannot change schedule {schedule_id}: others keep changing it; try again")
+
+    async def _edit(self, schedule_id: str, edit: Callable[[Schedule, datetime], None]) -> Schedule:
+        async def change(schedule: Schedule | None, now: datetime) -> Schedule:
+            if schedule is None:
+                raise no_schedule(schedule_id)
+            edit(schedule, now)
+            return schedule
+
+        return await self.update(schedule_id, change)
+
+
+def no_schedule(schedule_id: str) -> ScheduleError:
+    """Return the error for an id that no schedule has."""
+    return ScheduleError(f"there is no schedule {schedule_id!r}; `fogactors schedule list` shows their names")
+
+
+def _check_undeclared(schedule: Schedule | None, now: datetime) -> None:
+    if schedule is not None and schedule.declared is not None and now < schedule.declared + DECLARATION:
+        raise ScheduleError(f"schedule {schedule.id} is in the code or settings of a worker; change it there")

@@ -1,0 +1,279 @@
+"""The scheduler that each worker of a service runs. There is no leader: the first write to the store claims a run.
+
+During a deploy, workers disagree about the schedules in their code. A starting worker stores its definitions, and each
+worker submits runs only for those stored definitions that are also its own. It confirms them regularly. A definition
+that nobody has confirmed for a minute gives way to that of any running worker, or is removed. So the store ends up
+with the schedules of the remaining workers, in whatever order they have started and stopped.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+import anyio
+from msgspec.structs import asdict
+
+from fogactors.bus.base import Bus
+from fogactors.coord.base import RESULT_TTL_S, Coord
+from fogactors.coord.schedules import Definition, Schedule
+from fogactors.core import Actor, StopRequested
+from fogactors.errors import CoordError, FogError
+from fogactors.messages import TaskResult
+from fogactors.tasks.client import Submitter
+from fogactors.tasks.commands import tell_cancelled
+from fogactors.tasks.events import TaskEnded
+from fogactors.tasks.schedules import rules
+from fogactors.tasks.schedules.manage import PAGE, ScheduleClient
+from fogactors.tasks.schedules.rules import (
+    DECLARATION,
+    RunLost,
+    RunSubmitted,
+    ScheduleChanged,
+    ScheduleEvent,
+    ScheduleFailed,
+)
+from fogactors.tasks.schedules.timing import describe
+
+POLL_S: Final = 1.0
+"""How often the store is asked for schedules that others have changed."""
+CONFIRM: Final = DECLARATION / 4
+"""How often a worker confirms its definitions."""
+AT_ONCE: Final = 8
+"""Schedules that one worker advances at the same time."""
+GRACE_S: Final = 1.0
+"""How long the start and the stop of a worker wait for the scheduler."""
+
+
+@dataclass(kw_only=True)
+class Scheduler:
+    """The scheduler of one service in one worker. It has no timer: `SchedulerActor` or a test calls `tick`.
+
+    Attributes:
+        declared: the definitions in this worker's code and settings, by id.
+        client: changes the schedules in `coord`.
+        submitter: publishes runs over `bus`.
+        emit: takes log events.
+        time_limit_s: the time limit of tasks without their own.
+        result_ttl_s: how long the result of a replaced run is kept.
+        is_draining: returns whether the worker stops. Then it only notes the ends of its runs.
+    """
+
+    service: str
+    declared: Mapping[str, Definition]
+    coord: Coord
+    client: ScheduleClient
+    bus: Bus
+    submitter: Submitter
+    emit: Callable[[object], None]
+    time_limit_s: float
+    result_ttl_s: float = RESULT_TTL_S
+    is_draining: Callable[[], bool] = lambda: False
+
+    def __post_init__(self) -> None:
+        self._unstored = set(self.declared)
+        self._failing: set[str] = set()
+        self._confirmed: datetime | None = None
+        self._watching_since: datetime | None = None
+
+    def note_outage(self) -> None:
+        """Restart the timeouts for other workers and for runs, which could not show any life during an outage."""
+        self._watching_since = None
+
+    async def declare(self) -> None:
+        """Store this worker's definitions, without submitting runs. If that fails, `tick` does it and says why."""
+        with suppress(FogError):
+            for schedule_id in sorted(self._unstored):
+                await self._advance(schedule_id, await self.client.now(), may_claim=False)
+
+    async def tick(self, ended: Collection[str] = ()) -> float:
+        """Advance the schedules that are due, and return the seconds until the next tick. Errors become log events.
+
+        Args:
+            ended: more schedules to look at, because one of their runs has ended.
+        """
+        try:
+            now = await self.client.now()
+            upcoming = await self.coord.schedules.upcoming(self.service, now.timestamp() + POLL_S, PAGE)
+        except CoordError as error:
+            self.note_outage()
+            self._report(f"{self.service}/*", error)
+            return POLL_S
+        self._report(f"{self.service}/*", None)
+        due = {*ended, *self._unstored, *(each for wake, each in upcoming if wake <= now.timestamp())}
+        if self._confirmed is None or abs(now - self._confirmed) >= CONFIRM:
+            self._confirmed = now
+            due.update(self.declared)
+        since = self._watching_since = self._watching_since or now
+        todo = random.sample(list(due), len(due))  # in the same order, all workers would compete for each one
+        wakes = [wake for wake, each in upcoming if each not in due]
+
+        async def work() -> None:
+            while todo:
+                schedule_id = todo.pop()
+                try:
+                    if schedule := await self._advance(schedule_id, since):
+                        wakes.append(schedule.wake.timestamp())
+                    self._report(schedule_id, None)
+                except FogError as error:
+                    self._report(schedule_id, error)
+
+        async with anyio.create_task_group() as group:
+            for _ in range(min(AT_ONCE, len(todo))):
+                group.start_soon(work)
+        after = (await self.client.now()).timestamp()
+        return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+
+    async def _advance(self, schedule_id: str, since: datetime, *, may_claim: bool = True) -> Schedule | None:
+        """Bring one schedule up to date and publish its runs. Return it, if this worker is to submit the next ones.
+
+        Args:
+            schedule_id: the schedule.
+            since: since when this worker has watched the store without an outage.
+            may_claim: whether to claim due times.
+        """
+        events: list[ScheduleEvent] = []
+        must_publish = False
+
+        async def change(schedule: Schedule | None, now: datetime) -> Schedule | None:
+            nonlocal must_publish
+            must_publish = False
+            events.clear()
+            if not self.is_draining():
+                schedule = self._reconcile(schedule_id, schedule, now, since, events)
+            if schedule is None:
+                return None
+            await self._check_run(schedule, now, since, events)
+            if may_claim and self._is_mine(schedule):
+                must_publish = rules.advance(schedule, now, events)
+                if schedule.wake <= now:
+                    schedule.wake = rules.wake_time(schedule, now)
+            return schedule
+
+        schedule = await self.client.update(schedule_id, change)
+        self._unstored.discard(schedule_id)
+        for event in events:
+            self.emit(event)
+        if schedule is not None and must_publish:
+            schedule = await self._publish(schedule)
+        return schedule if schedule is not None and self._is_mine(schedule) else None
+
+    def _is_mine(self, schedule: Schedule) -> bool:
+        is_known = schedule.declared is None or schedule.definition == self.declared.get(schedule.id)
+        return is_known and not self.is_draining()
+
+    def _reconcile(
+        self, schedule_id: str, stored: Schedule | None, now: datetime, since: datetime, events: list[ScheduleEvent]
+    ) -> Schedule | None:
+        """Return what becomes of a stored schedule, given this worker's definitions."""
+        mine, declared = self.declared.get(schedule_id), stored and stored.declared
+        is_abandoned = declared is not None and now >= max(declared, since) + DECLARATION
+        if mine is None:
+            if not is_abandoned:
+                return stored
+            events.append(ScheduleChanged(schedule=schedule_id, change="removed, because no worker has it any more"))
+            return None
+        if stored is not None and declared is not None:
+            if stored.definition == mine:
+                stored.declared = now if now >= declared + CONFIRM else declared
+                return stored
+            if not is_abandoned and schedule_id not in self._unstored:
+                return stored
+        change = f"{'changed' if stored else 'added'}: {mine.task.name}, {describe(mine.timing)}"
+        events.append(ScheduleChanged(schedule=schedule_id, change=change))
+        schedule = rules.define(stored, schedule_id, mine, now)
+        schedule.declared = now
+        return schedule
+
+    async def _check_run(self, schedule: Schedule, now: datetime, since: datetime, events: list[ScheduleEvent]) -> None:
+        """Note it if the last run has ended, or will never have a result."""
+        if (run := rules.unfinished(schedule)) is None:
+            return
+        waited_s = (now - max(run.submitted, since)).total_seconds()
+        if (result := await self.coord.result(run.task_id)) is not None:
+            rules.end_run(schedule, run, result.state)
+        elif not schedule.outbox and waited_s > rules.longest_run_s(schedule.definition, self.time_limit_s):
+            rules.end_run(schedule, run, "unknown")
+            events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
+
+    async def _publish(self, claimed: Schedule) -> Schedule | None:
+        """Publish the outbox, store how far that came, and return the schedule."""
+        task, published, failure = claimed.definition.task, set[datetime](), ""
+        try:
+            if claimed.replaced:
+                await self._cancel(claimed.replaced, task.name)
+            for due in claimed.outbox:
+                # Executors tell two publishes of one task apart by `not_before`, and start only one: `AttemptStart`.
+                task_id, now = rules.run_id(claimed.id, due), await self.client.now()
+                await self.submitter.submit_raw(**asdict(task), task_id=task_id, due=due, not_before=now)
+                published.add(due)
+                self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))
+        except FogError as error:
+            failure = str(error)
+            if failure != claimed.error:
+                self.emit(ScheduleFailed(schedule=claimed.id, error=failure))
+
+        async def confirm(schedule: Schedule | None, now: datetime) -> Schedule | None:
+            if schedule is not None:
+                schedule.error = failure
+                rules.confirm(schedule, published)
+            return schedule
+
+        return await self.client.update(claimed.id, confirm)
+
+    async def _cancel(self, task_id: str, name: str) -> None:
+        result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
+        if (await self.coord.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
+            await tell_cancelled(self.bus, task_id)
+
+    def _report(self, schedule_id: str, error: FogError | None) -> None:
+        """Emit an event when an error begins, and not at each tick while it lasts."""
+        if error is None:
+            self._failing.discard(schedule_id)
+        elif schedule_id not in self._failing:
+            self._failing.add(schedule_id)
+            self.emit(ScheduleFailed(schedule=schedule_id, error=str(error)))
+
+
+class SchedulerActor(Actor[Any]):
+    """The timer of a `Scheduler`. It also ticks when a run ends in this process, so the next one starts at once."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._prefix = f"{scheduler.service}/"
+        self._ended: set[str] = set()
+        self._woken = anyio.Event()
+
+    async def on_start(self) -> None:
+        self._scheduler.note_outage()
+        with anyio.move_on_after(GRACE_S):  # so that the schedules exist when the worker says that it is up
+            await self._scheduler.declare()
+
+    async def run(self) -> None:
+        unsubscribe = self.ctx.system.events.subscribe(self._on_task_ended, lambda kind: kind is TaskEnded)
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(self._keep_ticking)
+                await self.ctx.wait_stop()
+                self._woken.set()
+                group.cancel_scope.deadline = anyio.current_time() + GRACE_S
+        finally:
+            unsubscribe()
+        raise StopRequested
+
+    async def _keep_ticking(self) -> None:
+        # The ends of the last runs are noted even at a stop: their results may expire before a worker starts again.
+        while self._ended or not self.ctx.stop_requested:
+            ended, self._ended, self._woken = self._ended, set(), anyio.Event()
+            wait_s = await self._scheduler.tick(ended)
+            with anyio.move_on_after(0 if self.ctx.stop_requested else wait_s):
+                await self._woken.wait()
+
+    def _on_task_ended(self, event: Any) -> None:
+        if event.task_id.startswith(self._prefix):
+            self._ended.add(event.task_id.rpartition("/")[0])
+            self._woken.set()

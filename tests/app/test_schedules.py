@@ -1,0 +1,420 @@
+"""Schedules in the test kit: policies, control, deploys, crashes and bad input."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import UTC, datetime, timedelta
+from itertools import count
+
+import anyio
+import pytest
+
+from fogactors import Context, RetryPolicy, Service
+from fogactors.app.settings import load
+from fogactors.errors import ConfigError, ScheduleError
+from fogactors.messaging.embedded import embedded_store
+from fogactors.roles.totals import Totals
+from fogactors.tasks.client import Submitter
+from fogactors.tasks.schedules.manage import ScheduleClient
+from fogactors.tasks.schedules.rules import RunLost, RunsMissed, RunSubmitted, ScheduleFailed
+from fogactors.tasks.schedules.scheduler import Scheduler
+from fogactors.testing import Fog, eventually
+from tests.support.crash import Mortal, crash_at
+
+pytestmark = pytest.mark.asyncio
+
+MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC)
+HOUR_S = 3600
+
+
+class Shop:
+    """A service with the schedule `report`, whose clock starts at 00:30. `ran`: the due hour of each start."""
+
+    def __init__(self, cron: str = "0 * * * *", *, holds: bool = False, **options) -> None:
+        self.service = Service("shop")
+        self.schedules = self.service.schedules
+        self.ran: list[float] = []
+        self.release = anyio.Event()
+
+        @self.service.every(cron, **options)
+        async def report(region: str = "all", ctx: Context = Context()) -> str:
+            self.ran.append(round((ctx.due - MIDNIGHT).total_seconds() / HOUR_S, 1))
+            if holds:
+                await self.release.wait()
+            return region
+
+        self.report = report
+
+    def testing(self, **options):
+        return self.service.testing(start=MIDNIGHT + timedelta(minutes=30), **options)
+
+    async def status(self):
+        [status] = await self.schedules.list()
+        return status
+
+
+def worker(fog: Fog, code: Shop | None) -> Scheduler:
+    """Return the scheduler of another worker, with the schedules of its own code."""
+    return dataclasses.replace(fog.scheduler, declared=code.schedules.declared() if code else {})
+
+
+async def live(fog: Fog, seconds: int, *workers: Scheduler) -> None:
+    """Let these workers run for some time."""
+    for _ in range(seconds // 10):
+        fog.advance(10)
+        for each in workers:
+            await each.tick()
+
+
+def submitted(fog: Fog) -> list[str]:
+    return [event.due[11:16] for event in fog.recorder.of(RunSubmitted)]
+
+
+def totals(fog: Fog):
+    counts = Totals()
+    for event in fog.recorder.events:
+        counts.count(event)
+    return counts.next()
+
+
+# -- runs
+
+
+async def test_a_run_has_the_id_and_time_of_its_due_time_and_the_arguments_of_its_schedule():
+    shop = Shop(args={"region": "north"})
+    async with shop.testing() as fog:
+        first, _ = await fog.run_schedules(hours=2)
+        status = await shop.status()
+    assert (first.task_id, bytes(first.value)) == ("shop/report/20270104T010000Z", b'"north"')
+    assert shop.ran == [1, 2]
+    assert (status.last_run.due.hour, status.last_run.state, status.next_run.hour) == (2, "succeeded", 3)
+
+
+async def test_a_retry_after_the_next_due_time_keeps_its_own():
+    service = Service("shop")
+
+    @service.every(hours=1)
+    @service.task(retry=RetryPolicy(attempts=2, first_s=4096, max_s=4096, jitter=False))
+    def flaky(ctx: Context = Context()) -> int:
+        assert ctx.attempt == 2
+        return ctx.due.hour
+
+    async with service.testing(start=MIDNIGHT) as fog:
+        assert [bytes(run.value) for run in await fog.run_schedules(hours=1)] == [b"1"]
+
+
+async def test_workers_that_tick_at_once_publish_one_task():
+    shop = Shop()
+    async with shop.testing() as fog:
+        fog.advance(1800)
+        async with anyio.create_task_group() as group:
+            for _ in range(5):
+                group.start_soon(worker(fog, shop).tick)
+        assert submitted(fog) == ["01:00"]
+
+
+@pytest.mark.parametrize(
+    ("options", "hours"),
+    [
+        ({}, [168]),
+        ({"missed_within_s": 600}, []),
+        ({"missed": "skip"}, []),
+        ({"missed": "all"}, list(range(69, 169))),
+        ({"missed": "all", "missed_max": 3, "overlap": "replace"}, [166, 167, 168]),
+        ({"missed": "all", "missed_max": 500, "overlap": "allow"}, list(range(1, 169))),
+    ],
+)
+async def test_after_a_week_without_workers_missed_decides(options, hours):
+    shop = Shop(**options)
+    async with shop.testing() as fog:
+        fog.advance(168 * HOUR_S)
+        await fog.run_schedules(hours=1)
+        assert (sorted(shop.ran) if "allow" in options.values() else shop.ran) == [*hours, 169]
+        [event] = fog.recorder.of(RunsMissed)
+        assert event.dropped == (await shop.status()).missed == totals(fog).runs_missed == 168 - len(hours)
+
+
+async def test_a_restart_over_the_due_time_misses_nothing():
+    shop = Shop(missed="skip")
+    async with shop.testing() as fog:
+        fog.advance(1800 + 30)
+        await fog.run_schedules()
+        assert (shop.ran, fog.recorder.of(RunsMissed)) == ([1], [])
+
+
+@pytest.mark.parametrize(
+    ("overlap", "begun", "ends"),
+    [
+        ("skip", 1, ["succeeded"]),
+        ("queue", 1, ["succeeded"] * 2),
+        ("allow", 3, ["succeeded"] * 3),
+        ("replace", 3, ["cancelled", "cancelled", "succeeded"]),
+    ],
+)
+async def test_overlap_decides_while_a_run_is_unfinished(overlap, begun, ends):
+    shop = Shop("*/6 * * * *", overlap=overlap, holds=True)
+    async with shop.testing() as fog:
+        for _ in range(3):
+            await live(fog, 360, fog.scheduler)
+            await eventually(lambda: len(shop.ran) == len(submitted(fog)), "the start of the run")
+        assert len(shop.ran) == begun
+        shop.release.set()
+        assert [run.state for run in await fog.run_schedules()] == ends
+        assert (await shop.status()).skipped == totals(fog).runs_skipped == 3 - len(ends)
+
+
+async def test_a_run_whose_result_has_expired_does_not_count_as_unfinished():
+    shop = Shop()
+    async with shop.testing() as fog:
+        await live(fog, 1800, fog.scheduler)
+        await eventually(lambda: bool(fog.store.entries("results")), "the result")
+        await live(fog, 20, fog.scheduler)
+        fog.store.expire_now("results")
+        await live(fog, HOUR_S, fog.scheduler)
+        assert submitted(fog) == ["01:00", "02:00"]
+
+
+async def test_a_run_without_a_result_does_not_block_its_schedule_for_ever():
+    async with Shop().testing(roles=("dlq-reaper",)) as fog:
+        await live(fog, 3 * HOUR_S, fog.scheduler)
+        assert (submitted(fog), len(fog.recorder.of(RunLost))) == (["01:00", "03:00"], 1)
+
+
+async def test_a_run_that_an_outage_has_interrupted_is_not_presumed_lost():
+    shop = Shop()
+    async with shop.testing(roles=("dlq-reaper",)) as fog:
+        await live(fog, 1800, fog.scheduler)
+        fog.advance(24 * HOUR_S)
+        await live(fog, 60, worker(fog, shop))
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_a_draining_worker_claims_nothing_and_notes_the_end_of_its_last_run():
+    url, began = "memory://draining-scheduler", anyio.Event()
+    service = Service("shop", url=url, store=url)
+
+    @service.every(seconds=1, overlap="allow")
+    async def longer_than_its_interval() -> None:
+        began.set()
+        await anyio.sleep(1.5)
+
+    async with service:
+        table = embedded_store(url).schedules
+        with anyio.fail_after(10):
+            await began.wait()
+    assert table.get("shop/longer_than_its_interval").last.state == "succeeded"
+
+
+# -- failures
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+async def test_a_crash_at_any_call_neither_loses_nor_repeats_a_run(when):
+    for number in count(1):
+        shop, process = Shop(holds=True), Mortal(crash_at(number, when), lambda: None)
+        async with shop.testing() as fog:
+            coord, bus = process.coord(fog.scheduler.coord), process.bus("", fog.bus)
+            client, submitter = ScheduleClient(coord, fog.now), Submitter(bus, coord, fog.tiers, now=fog.now)
+            fog.advance(1800)
+            await dataclasses.replace(fog.scheduler, coord=coord, client=client, submitter=submitter).tick()
+            await live(fog, 20, fog.scheduler)
+            await eventually(lambda shop=shop: bool(shop.ran) and not fog.ready("tasks.normal"), "all copies")
+            shop.release.set()
+            await fog.run_schedules(hours=1)
+        assert shop.ran == [1, 2], f"crash {when} call {number}"
+        if not process.dead:
+            break
+    assert number > 5
+
+
+async def test_an_unavailable_store_is_logged_once_and_delays_the_run():
+    shop = Shop()
+    async with shop.testing() as fog:
+        fog.store.away = True
+        await live(fog, HOUR_S, fog.scheduler)
+        fog.store.away = False
+        await fog.run_schedules()
+        assert (shop.ran, len(fog.recorder.of(ScheduleFailed))) == ([1], 1)
+
+
+async def test_a_run_that_cannot_be_published_shows_why_and_waits_for_a_repair():
+    shop = Shop("0 0 1 1 *")
+    async with shop.testing() as fog:
+        await shop.schedules.add("big", shop.report.options(tier="huge").call(), hours=1)
+        await live(fog, HOUR_S, fog.scheduler)
+        assert "huge" in (await shop.schedules.list())[0].error
+        assert len(fog.recorder.of(ScheduleFailed)) == 1
+        await shop.schedules.add("big", shop.report.call(), hours=1)
+        await live(fog, 10, fog.scheduler)
+        assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
+
+
+async def test_workers_restore_their_schedules_in_a_store_that_has_lost_them():
+    async with Shop().testing() as fog:
+        await live(fog, HOUR_S, fog.scheduler)
+        fog.store.schedules.delete("shop/report")
+        await live(fog, HOUR_S, fog.scheduler)
+        assert submitted(fog) == ["01:00", "02:00"]
+
+
+# -- control
+
+
+async def test_the_due_times_of_a_pause_get_no_runs():
+    shop = Shop(missed="all")
+    async with shop.testing() as fog:
+        await shop.schedules.pause("report")
+        await fog.run_schedules(hours=3)
+        await shop.schedules.resume("report")
+        await fog.run_schedules(hours=1)
+    assert shop.ran == [4]
+
+
+async def test_an_extra_run_waits_for_the_unfinished_one_and_ignores_a_pause():
+    shop = Shop(holds=True)
+    async with shop.testing() as fog:
+        await live(fog, HOUR_S, fog.scheduler)
+        await shop.schedules.pause("report")
+        handle = await shop.schedules.run("report")
+        await live(fog, 30, fog.scheduler)
+        assert (submitted(fog), await shop.schedules.run("report")) == (["01:00"], handle)
+        shop.release.set()
+        assert (await fog.run_schedules())[-1].task_id == handle
+    assert shop.ran == [1, 1.5]
+
+
+async def test_a_schedule_of_run_time_is_added_changed_and_removed():
+    shop = Shop("0 0 1 1 *")
+    async with shop.testing() as fog:
+        for hours in (1, 2):
+            await shop.schedules.add("mine", shop.report.call(), hours=hours)
+            await fog.run_schedules(hours=2)
+        assert [await shop.schedules.remove("mine") for _ in range(2)] == [True, False]
+        await fog.run_schedules(hours=2)
+    assert shop.ran == [1, 2, 4]
+
+
+# -- deploys
+
+
+async def test_a_changed_schedule_takes_effect_while_old_workers_run():
+    async with Shop().testing() as fog:
+        await live(fog, HOUR_S, fog.scheduler, worker(fog, Shop("15 * * * *")))
+        assert submitted(fog) == ["01:15"]
+
+
+async def test_a_deploy_keeps_a_pause():
+    shop = Shop()
+    async with shop.testing() as fog:
+        await shop.schedules.pause("report")
+        await live(fog, HOUR_S, worker(fog, Shop("15 * * * *")))
+        assert ((await shop.status()).when, submitted(fog)) == ("15 * * * * UTC", [])
+
+
+async def test_a_deploy_over_a_due_time_does_not_lose_its_run():
+    async with Shop().testing() as fog:
+        fog.advance(1800 + 120)
+        await live(fog, 10, worker(fog, Shop("15 * * * *")))
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_a_rollback_restores_the_old_definition():
+    async with Shop().testing() as fog:
+        await live(fog, 600, fog.scheduler, worker(fog, Shop("15 * * * *")))
+        await live(fog, HOUR_S, fog.scheduler)
+        assert submitted(fog) == ["01:00"]
+
+
+async def test_a_removed_schedule_ends_with_its_last_worker():
+    shop = Shop(overlap="allow")
+    async with shop.testing() as fog:
+        new = worker(fog, None)
+        await live(fog, 1800 + HOUR_S - 40, new, fog.scheduler)
+        await live(fog, 120, new)
+        assert (submitted(fog), await shop.schedules.list()) == (["01:00"], [])
+
+
+# -- settings and bad input
+
+
+def tables(tmp_path, text: str):
+    path = tmp_path / "actors.toml"
+    path.write_text(f'[schedules."shop/report"]\n{text}\n[schedules."other/x"]\ntask = "x"\nevery_s = 1')
+    return load(path, {}, default_ok=False).schedules
+
+
+async def test_a_table_replaces_the_schedule_of_the_code(tmp_path):
+    text = 'task = "report"\nevery_s = 300\nargs = {region = "north"}\noverlap = "queue"'
+    same = Shop("", minutes=5, args={"region": "north"}, overlap="queue")
+    assert Shop().schedules.declared(tables(tmp_path, text)) == same.schedules.declared()
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('task = "report"', r'actors.toml: \[schedules."shop/report"\]: give either cron or every_s'),
+        ('task = "report"\ncron = "0 0 31 4 *"', "never fires"),
+        ('task = "report"\nevery_s = 1\nargs = 1', "args: expected a table"),
+        ('task = "report"\nevery_s = 1\nargs = {region = 1}', "^schedule shop/report: .*region"),
+        ('task = "repot"\nevery_s = 1', "task must be one of .*report, not 'repot'"),
+    ],
+)
+async def test_a_bad_table_is_refused(tmp_path, text, error):
+    with pytest.raises(ConfigError, match=error):
+        Shop().schedules.declared(tables(tmp_path, text))
+
+
+@pytest.mark.parametrize(
+    ("cron", "options", "error"),
+    [
+        ("0 0 30 2 *", {}, "never fires"),
+        ("0 0 */20 * MON#2", {}, "never fires"),
+        ("*/5 2 * 3 0L", {"tz": "Europe/Berlin"}, "never fires"),
+        ("61 * * * *", {}, "bad minute"),
+        ("@daily", {}, "must have five fields"),
+        ("0 0 * * *", {"tz": "Europe/Berln"}, "no time zone 'Europe/Berln'; did you mean Europe/Berlin"),
+        ("0 0 * * *", {"tz": "../etc"}, "no time zone"),
+        ("0 0 * * *", {"tz": UTC}, "wrong type"),
+        ("0 0 * * *", {"minutes": 5}, "either a cron line"),
+        (300, {}, "either a cron line"),
+        ("", {"seconds": 1.5}, "whole seconds"),
+        ("", {"seconds": float("nan")}, "whole seconds"),
+        ("", {"days": 1, "tz": "Europe/Berlin"}, "an interval has no time zone"),
+        ("", {"days": 1, "overlap": "no"}, "overlap must be one of skip, queue, allow, replace"),
+        ("", {"days": 1, "missed_max": 0}, "missed_max must be"),
+        ("", {"days": 1, "retry": 3}, "no option retry"),
+        ("", {"days": 1, "args": {"x": 1}}, "x"),
+    ],
+)
+async def test_a_bad_schedule_is_refused_in_one_line(cron, options, error):
+    with pytest.raises(ScheduleError, match=rf"^schedule shop/report: .*{error}.*\Z"):
+        Shop(cron, **options).schedules.declared()
+
+
+async def test_a_second_schedule_of_one_task_needs_a_name():
+    shop = Shop()
+    with pytest.raises(ScheduleError, match="give this one a name"):
+        shop.service.every(days=1)(shop.report)
+    shop.service.every(days=1, name="daily")(shop.report)
+    assert list(shop.schedules.declared()) == ["shop/report", "shop/daily"]
+
+
+async def test_a_refused_change_at_run_time_leaves_the_schedules_as_they_are():
+    shop = Shop()
+    add, call = shop.schedules.add, shop.report.call()
+    async with shop.testing():
+        before = await shop.schedules.list()
+        for change, error in (
+            (add("report", call, days=1), "change it there"),
+            (shop.schedules.remove("report"), "change it there"),
+            (shop.schedules.pause("repot"), "there is no schedule"),
+            (add("a/b", call, days=1), "cannot be a schedule"),
+            (add("x", shop.report, days=1), "expected a call"),
+            (add("x", Shop().report.call(), days=1), "no task of service"),
+            (add("x", shop.report.options(delay_s=1).call(), days=1), "leave out"),
+            (add("x", shop.report.options(memory_mb=1.5).call(), days=1), "memory_mb"),
+            (add("x", shop.report.call("x" * 20_000), days=1), "pass a reference"),
+        ):
+            with pytest.raises(ScheduleError, match=error):
+                await change
+        assert await shop.schedules.list() == before
