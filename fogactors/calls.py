@@ -12,6 +12,7 @@ import re
 import sys
 import typing
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import PurePath
 from types import SimpleNamespace, UnionType
@@ -61,6 +62,32 @@ def to_json(value: Any) -> bytes:
 def from_json(raw: Raw | bytes, kind: Any = Any) -> Any:
     """Decode JSON as a type: whatever `to_json` encodes. Raises `BAD_VALUE`."""
     return msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
+
+
+def fingerprint(value: Any) -> str:
+    """Return a hash of a value's JSON form, whatever the order of its dicts and sets. Raises `BAD_VALUE`."""
+    import hashlib  # here, so that worker processes start without it
+
+    return hashlib.sha256(_encode(_in_order(value))).hexdigest()[:32]
+
+
+def _in_order(value: Any) -> Any:
+    # Not msgspec's `order`, which refuses keys that are no text, and sets whose members cannot be compared.
+    kind = cast("type[Any]", type(value))
+    if isinstance(value, Struct):
+        return [value.__struct_config__.tag, _in_order(msgspec.structs.asdict(value))]
+    if is_dataclass(kind):
+        return _in_order({each.name: getattr(value, each.name) for each in fields(kind)})
+    if _is_model(kind):
+        try:
+            return Raw(_encode(_in_order(value.model_dump())))
+        except TypeError:  # a field has a type that only pydantic can encode
+            return _in_order(_to_wire(value))
+    if issubclass(kind, dict):
+        return dict(sorted((_encode(key).decode(), _in_order(it)) for key, it in value.items() if it is not UNSET))
+    if issubclass(kind, (set, frozenset)):
+        return sorted(map(_in_order, value), key=_encode)
+    return list(map(_in_order, value)) if issubclass(kind, (list, tuple)) else value
 
 
 def reason(error: BaseException) -> str:
@@ -349,6 +376,17 @@ class Arguments:
         if not self._positional:
             return (), values
         return tuple(values.pop(name) if name in values else self._defaults[name] for name in self._positional), values
+
+    def by_name(self, raw: Raw | bytes) -> dict[str, Any]:
+        """Return the value of every parameter, defaults included. Raises `ValueError`, as `encode`."""
+        args, kwargs = self.decode(raw)
+        return self._defaults | dict(zip(self._positional, args, strict=True)) | kwargs
+
+    def fingerprint(self, raw: Raw | bytes) -> str:
+        """Return a hash that is the same for calls with equal arguments. Raises `BAD_VALUE`."""
+        # Without defaults, which need not have a JSON form.
+        values = self.by_name(raw).items()
+        return fingerprint({name: value for name, value in values if value != self._defaults.get(name, UNSET)})
 
     def _make(self) -> type[Struct]:
         function = self._function

@@ -97,6 +97,7 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     store's time. `unknown_s`: seconds that it has waited in delay queues for an executor that knows its name. `level`:
     0 to 10, in a queue of a user's own. `time_limit`: seconds of one attempt. `cpu`: cores, `memory_mb`: MiB, both of
     one attempt; absent means the tier's share. `due`: the due time of a schedule's run.
+    `unique_s`: seconds for which its idempotency key belongs to it; absent means the submitter's setting.
     """
 
     schema: str = _schema("task/1")
@@ -121,6 +122,7 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     due: UTC | None = None
     time_limit: Seconds | None = None
     idempotency_key: Text | None = None
+    unique_s: Seconds | None = None
     correlation_id: Text | None = None
     causation_id: Text | None = None
     traceparent: Text | None = None

@@ -12,6 +12,7 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.coord import MemoryCoord, MemoryStore
+from fogactors.coord.limits import Permit
 from fogactors.errors import BusError, ConfigError
 from fogactors.journal import NAME, Journal, copy
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
@@ -216,6 +217,17 @@ async def test_the_file_shrinks_when_its_messages_are_gone(tmp_path):
         await life.bus.purge("q")
         await until(lambda: (tmp_path / NAME).stat().st_size < 1_000_000, "a small file")
     assert size() < 1_000_000
+
+
+async def test_permits_and_steps_survive_a_restart(tmp_path):
+    for holder in ("1", "2"):
+        async with Life(tmp_path) as life:
+            store = MemoryStore()
+            store.keep(life.journal)
+            coord = MemoryCoord(store)
+            wait = await coord.limits.acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
+            assert (wait is None) == (holder == "1")
+            assert await coord.steps.put("task", "charge", holder, 60) == "1"
 
 
 async def test_a_key_that_cannot_be_saved_is_an_error_for_its_caller_alone(tmp_path):

@@ -240,7 +240,7 @@ def _message(delivery: Delivery) -> Message:
 
 
 async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
-    """Copy results, cancellations and idempotency keys, each for the time that it has left, and schedules."""
+    """Copy results, cancellations, steps and idempotency keys, each for the time that it has left, and schedules."""
     new = make_store(url, "migrate")
     try:
         await new.open()
@@ -253,6 +253,7 @@ async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
             ),
             "idempotency keys": (_copy_claim, old.entries("claims")),
             "schedules": (_copy_schedule, [old.schedules.get(each) for each in old.schedules.bodies]),
+            "tasks with steps": (_copy_steps, old.entries("steps")),
         }
         for copy, entries in kinds.values():
             for at in range(0, len(entries), AT_ONCE):
@@ -260,6 +261,12 @@ async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
         return {kind: len(entries) for kind, (_, entries) in kinds.items()}
     finally:
         await close_store(new)
+
+
+async def _copy_steps(new: Coord, entry: tuple[str, dict[str, str], float]) -> None:
+    task_id, steps, left_s = entry
+    for name, value in steps.items():
+        await new.steps.put(task_id, name, value, left_s)
 
 
 async def _copy_result(new: Coord, entry: tuple[TaskResult, float]) -> None:

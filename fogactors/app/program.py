@@ -314,6 +314,8 @@ def executor_configs(
             time_limit_s=tasks.time_limit_s,
             memory_mb=memory_mb or math.inf,
             unknown_for_s=tasks.unknown_for_s,
+            limit_lease_s=tasks.limit_lease_s,
+            step_ttl_s=settings.coord.step_ttl_s,
             consumer_timeout_s=settings.bus.consumer_timeout_s,
             result_ttl_s=settings.coord.result_ttl_s,
             result_inline_bytes=settings.coord.result_inline_bytes,

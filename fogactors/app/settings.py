@@ -30,10 +30,12 @@ from fogactors.app.settings_topology import (
 )
 from fogactors.bus.hosts import parse_hosts
 from fogactors.coord.schedules import Missed, Overlap, Timing
+from fogactors.coord.steps import STEP_TTL_S
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
 from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
 from fogactors.tasks.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.limits import LEASE_S
 from fogactors.tasks.replay import DlqPolicy
 from fogactors.tasks.tiers import Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, longest_s
@@ -104,6 +106,7 @@ class CoordSettings:
     result_ttl_s: Seconds = 900.0
     result_inline_bytes: Count = 65_536
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
+    step_ttl_s: Seconds = STEP_TTL_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,6 +143,7 @@ class TasksSettings:
     recycle_after: Count = 200
     process_start_s: Seconds = 20.0
     unknown_for_s: Delay = UNKNOWN_FOR_S
+    limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = LEASE_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

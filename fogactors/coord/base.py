@@ -13,7 +13,9 @@ from typing import Final, Literal, Protocol, runtime_checkable
 
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import LetterIndex
+from fogactors.coord.limits import Limits
 from fogactors.coord.schedules import ScheduleStore
+from fogactors.coord.steps import Steps
 from fogactors.messages import Beat, TaskResult
 
 RESULT_TTL_S = 900.0
@@ -222,6 +224,16 @@ class Coord(Protocol):
     @property
     def schedules(self) -> ScheduleStore:
         """The schedules of all services."""
+        ...
+
+    @property
+    def limits(self) -> Limits:
+        """The permits and waiting lists of tasks that have a limit."""
+        ...
+
+    @property
+    def steps(self) -> Steps:
+        """The results of `ctx.step`."""
         ...
 
     # -- notices: published at most once, and never repeated

@@ -39,7 +39,9 @@ from fogactors.coord.base import (
 )
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
+from fogactors.coord.limits import LimitState, MemoryLimits
 from fogactors.coord.schedules import MemorySchedules, ScheduleTable
+from fogactors.coord.steps import MemorySteps
 from fogactors.errors import CoordUnavailable, LeaseLost
 from fogactors.journal import Journal
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
@@ -87,6 +89,8 @@ class _Expiring(Generic[T]):
     def _put_until(self, key: str, value: T, due: float) -> None:
         self._entries[key] = (due, value)
         heapq.heappush(self._due, (due, key))
+        if len(self._due) > 4 * len(self._entries) + 1000:  # stale pairs of a long time to live would pile up
+            self._due = sorted((at, each) for each, (at, _) in self._entries.items())
         self.changed(key)
 
     def changed(self, key: str) -> None:
@@ -128,6 +132,8 @@ class MemoryStore:
         notices_lost: the number of notices lost by the switch or because a listener did not read.
         letters: the index of the dead letters.
         schedules: the schedules of all services.
+        skipped_s: returns the seconds that a test has skipped. They count for rates and idempotency keys.
+        skip: gets the seconds that a task must wait for its rate, and returns whether a test has skipped them.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -139,11 +145,17 @@ class MemoryStore:
         self.notices_lost = 0
         self.letters = LetterTable()
         self.schedules = ScheduleTable()
+        self.skipped_s: Callable[[], float] = lambda: 0.0
+        self.skip: Callable[[float], bool] = lambda _: False
+        self._epoch = time.time() - clock()
         self._results: _Expiring[bytes] = _Expiring(clock)
         """Encoded, which takes a third of the memory."""
         self._cancelled: _Expiring[tuple[str, int]] = _Expiring(clock)
-        self._claims: _Expiring[Claim] = _Expiring(clock)
+        self._claims: _Expiring[Claim] = _Expiring(lambda: clock() + self.skipped_s())
         self._attempts: _Expiring[tuple[AttemptStart, set[str]]] = _Expiring(clock)
+        self._limits: _Expiring[LimitState] = _Expiring(clock)
+        self._tickets: _Expiring[list[str]] = _Expiring(clock)  # not saved, because waiting tasks ask again
+        self._steps: _Expiring[dict[str, str]] = _Expiring(clock)
         self._leases: _Expiring[Lease] = _Expiring(clock)
         self._tokens: dict[str, int] = {}  # not in the leases, because tokens must keep growing when a lease expires
         self._groups: dict[str, set[str]] = {}
@@ -174,6 +186,8 @@ class MemoryStore:
 
         restore("result", self._results, bytes)
         restore("cancelled", self._cancelled, tuple[str, int])
+        restore("limit", self._limits, LimitState)
+        restore("steps", self._steps, dict[str, str])
         restore("claim", self._claims, Claim)
         restore("attempt", self._attempts, tuple[AttemptStart, set[str]])
         self.schedules.keep(journal)
@@ -207,7 +221,7 @@ class MemoryStore:
             else:
                 entries.discard(key)
 
-    def entries(self, what: Literal["results", "claims", "cancelled"]) -> list[tuple[str, Any, float]]:
+    def entries(self, what: Literal["results", "claims", "cancelled", "steps"]) -> list[tuple[str, Any, float]]:
         """Return all entries of a kind: key, value, and the seconds that they have left."""
         entries = self._expiring()[what].items()
         return (
@@ -225,6 +239,7 @@ class MemoryStore:
             "beats": self._beats,
             "broker_beats": self._broker_beats,
             "claims": self._claims,
+            "steps": self._steps,
             "cancelled": self._cancelled,
             "attempts": self._attempts,
         }
@@ -284,6 +299,8 @@ class MemoryCoord:
         self._subscriptions: set[MemoryObjectSendStream[str]] = set()
         self._letters = MemoryLetters(store.letters, self._reach)
         self.schedules = MemorySchedules(store.schedules, self._reach, store.saved)
+        self.limits = MemoryLimits(store, self._reach)
+        self.steps = MemorySteps(store, self._reach)
 
     async def _reach(self, *, storing: bool = False) -> MemoryStore:
         await checkpoint()

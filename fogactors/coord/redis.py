@@ -13,6 +13,8 @@
 | `rabbitmq:node:<node>:heartbeat` | string | the last heartbeat of a RabbitMQ node, as a Unix time |
 | `fog:dlq:*` | | the index of the dead letters, see `redis_letters.py` |
 | `fog:schedule:*` | | the schedules, see `schedules.py` |
+| `fog:limit:*` | | the limits of tasks, see `limits.py` |
+| `fog:steps:<task id>` | hash | the results of its steps by name |
 
 Redis must not evict keys (`maxmemory-policy noeviction`).
 """
@@ -56,8 +58,10 @@ from fogactors.coord.base import (
 )
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import LetterIndex
+from fogactors.coord.limits import RedisLimits
 from fogactors.coord.redis_letters import RedisLetters
 from fogactors.coord.schedules import RedisSchedules
+from fogactors.coord.steps import RedisSteps
 from fogactors.errors import CoordRefused, CoordUnavailable, LeaseLost, WireError
 from fogactors.messages import Beat, TaskResult
 from fogactors.wire.codec import decode, encode
@@ -111,6 +115,8 @@ class RedisCoord:
         self._subscriptions: set[_Notices] = set()
         self._letters = RedisLetters(self._run)
         self.schedules = RedisSchedules(self._run)
+        self.limits = RedisLimits(self._run)
+        self.steps = RedisSteps(self._run)
         self._clock = _CLOCKS.setdefault(url, Clock())
 
     async def open(self, timeout: float = 10.0) -> None:

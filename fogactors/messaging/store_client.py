@@ -21,7 +21,9 @@ from fogactors.calls import from_json, to_json
 from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, AttemptStart, BeatWriter, Claim, Lease, Notices, Recorded
 from fogactors.coord.clock import Clock
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
+from fogactors.coord.limits import Limits
 from fogactors.coord.schedules import ScheduleStore
+from fogactors.coord.steps import Steps
 from fogactors.errors import (
     CoordError,
     CoordRefused,
@@ -62,6 +64,8 @@ class ServedCoord:
         self._listeners: set[MemoryObjectSendStream[str]] = set()
         self.letters = cast("LetterIndex", _Letters(self, "letters", LetterIndex))
         self.schedules = cast("ScheduleStore", _Part(self, "schedules", ScheduleStore))
+        self.limits = cast("Limits", _Part(self, "limits", Limits))
+        self.steps = cast("Steps", _Part(self, "steps", Steps))
         self.clock = Clock(is_shared=True)  # the broker listens on this machine alone
 
     async def open(self, timeout: float = 10.0) -> None:

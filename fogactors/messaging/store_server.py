@@ -47,6 +47,8 @@ _METHODS: Final = (
 _PARTS: Final = {
     "letters": ("position", "mark", "get", "sweep"),
     "schedules": ("get", "swap", "upcoming", "ids"),
+    "limits": ("acquire", "renew", "release"),
+    "steps": ("get", "put", "expire"),
 }
 """The attributes of `Coord` that have methods of their own."""
 
@@ -112,8 +114,9 @@ async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[
             value: Any = await methods[call.method](*given, **named)
         except CoordError as error:
             return StoreAnswer(error=type(error).__name__, text=str(error))
-        with suppress(CoordError):  # a full disk stops only those that write
-            await store.saved()  # or somebody could learn what a crash takes back
+        if not call.method.startswith("limits."):  # they wait for the disk themselves, where a crash could matter
+            with suppress(CoordError):  # a full disk stops only those that write
+                await store.saved()  # or somebody could learn what a crash takes back
         return StoreAnswer(Raw(to_json(value)))
 
     def relay(channel: str, payload: str) -> None:

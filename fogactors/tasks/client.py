@@ -203,7 +203,8 @@ class Submitter:
             not_before=task.not_before,
             delay_s=task.delay_s,
             deadline_s=task.deadline_s,
-            idempotency_key=task.idempotency_key,
+            idempotency_key=task.key_for(raw),
+            unique_s=task.unique_s,
         )
         return Handle(id_, task, self, name=task.name)
 

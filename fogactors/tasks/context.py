@@ -1,17 +1,26 @@
-"""The context of a running task: its id, its attempt and its progress."""
+"""The context of a running task: its id, its attempt, its progress and its steps."""
 
 from __future__ import annotations
 
 import logging
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from fogactors.messages import Task
+from fogactors.errors import TaskDefinitionError
 
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from fogactors.messages import Task
+    from fogactors.tasks.steps import Step
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 NOTE_LIMIT: Final = 500
 """Characters of a progress note. It is part of every answer about the task."""
@@ -74,7 +83,7 @@ class Context(Reporting):
         log: a standard logger with the task's name. Its messages are in the worker's log, with the task's ids.
     """
 
-    __slots__ = ("attempt", "correlation_id", "due", "id", "log", "max_attempts")
+    __slots__ = ("_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts")
 
     def __init__(
         self,
@@ -92,9 +101,46 @@ class Context(Reporting):
         self.correlation_id = correlation_id
         self.due = due
         self.log = logging.getLogger(name)
+        self._steps: set[str] = set()
 
     def __repr__(self) -> str:
         return f"<Context of {self.id or 'no task'}, attempt {self.attempt}>"
+
+    @overload
+    async def step(self, name: str, fn: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    @overload
+    async def step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function and store its result, or return the result that an earlier attempt has stored.
+
+        A crash between the call and the storing runs the step again. In a direct call of the task nothing is stored.
+
+        Args:
+            name: identifies the step within its task; at most 200 characters.
+            fn: an `async` function, or a plain one, which runs in a thread.
+            args: its arguments.
+            kwargs: the same, by name.
+
+        Returns:
+            The result after its way through JSON, as the return annotation of `fn` says.
+
+        Raises:
+            TaskDefinitionError: the name is invalid or used twice, or the task runs in a worker process.
+            TaskResultError: the result has no JSON form, is too large, or does not fit the annotation.
+            CoordError: the store refuses, or was unavailable for a minute.
+        """
+        return await self._step(name, fn, args, kwargs).run()
+
+    def blocking_step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Do the same as `step` in a task that is a plain function. `fn` runs in the task's thread."""
+        return self._step(name, fn, args, kwargs).run_blocking()
+
+    def _step(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step:
+        from fogactors.tasks.steps import Step  # here, so that worker processes start without anyio
+
+        if not callable(fn):
+            raise TaskDefinitionError(f"step {name!r}: pass the function and its arguments: ctx.step(name, fn, a, b)")
+        return Step(self.id, self._steps, name, partial(fn, *args, **kwargs))
 
     @classmethod
     def of(cls, about: About, name: str) -> Context:

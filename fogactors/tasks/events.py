@@ -148,6 +148,29 @@ class TaskRefused(TaskEvent, frozen=True, kw_only=True):
         return f"{self.name} {self.task_id}: refused ({self.reason}): {self.error}"
 
 
+class PermitLost(TaskEvent, frozen=True, kw_only=True):
+    """The task's permit under `at_once` could not be renewed. It is stopped, unless it `runs_on` in a thread."""
+
+    runs_on: bool
+
+    level = "warning"
+
+    def __str__(self) -> str:
+        then = "its thread runs on, so at_once may be exceeded" if self.runs_on else "it is stopped"
+        return f"{self.name} {self.task_id}: cannot renew its permit; {then}"
+
+
+class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
+    """The store gives no permits, so tasks with a limit wait. Emitted once for each outage."""
+
+    error: str
+
+    level = "warning"
+
+    def __str__(self) -> str:
+        return f"{self.worker}: tasks with a limit wait for the store: {self.error}"
+
+
 class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
     """A consumer gets no deliveries although `ready` messages wait in its queue. The executor subscribes again.
 

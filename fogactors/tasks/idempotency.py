@@ -40,7 +40,7 @@ class IdempotencyKeys:
         self._publish = publish
         self._ttl_s = ttl_s
         self._scope = scope
-        self._unconfirmed: dict[str, str] = {}
+        self._unconfirmed: dict[str, tuple[str, float]] = {}
         self._has_unconfirmed = anyio.Event()
 
     async def publish(self, task: Task, key: str) -> str:
@@ -59,7 +59,8 @@ class IdempotencyKeys:
             )
         # Neither a name nor a scope contains a blank, so two different ones cannot give the same text.
         scoped = f"{self._scope} {task.name} {key}" if self._scope else f"{task.name} {key}"
-        claim = await self._claim(scoped, task.id)
+        ttl_s = task.unique_s or self._ttl_s
+        claim = await self._claim(scoped, task.id, ttl_s)
         if claim.confirmed:
             return claim.task_id
         if claim.task_id == task.id:
@@ -70,16 +71,16 @@ class IdempotencyKeys:
             task.id = claim.task_id
             task.hops += 1  # so that the executor checks for a result before it runs the task
             await self._publish(task)
-        await self._confirm(scoped, claim.task_id)
+        await self._confirm(scoped, claim.task_id, ttl_s)
         return claim.task_id
 
-    async def _confirm(self, scoped: str, task_id: str) -> None:
+    async def _confirm(self, scoped: str, task_id: str, ttl_s: float) -> None:
         try:
-            await self._coord.confirm(scoped, task_id, ttl_s=self._ttl_s)
+            await self._coord.confirm(scoped, task_id, ttl_s=ttl_s)
         except CoordError:
             # Not raised: the task is published, and after an error the caller would submit it again. A refused confirm
             # is repeated too, because the missing permission may be granted later.
-            self._unconfirmed[scoped] = task_id
+            self._unconfirmed[scoped] = task_id, ttl_s
             self._has_unconfirmed.set()
 
     async def _has_ended(self, task_id: str) -> bool:
@@ -93,9 +94,9 @@ class IdempotencyKeys:
         """Confirm claims again that the store did not take. Runs until cancelled."""
         while True:
             await self._has_unconfirmed.wait()
-            for scoped, task_id in list(self._unconfirmed.items()):
+            for scoped, (task_id, ttl_s) in list(self._unconfirmed.items()):
                 try:
-                    await self._coord.confirm(scoped, task_id, ttl_s=self._ttl_s)
+                    await self._coord.confirm(scoped, task_id, ttl_s=ttl_s)
                 except CoordError:
                     break
                 del self._unconfirmed[scoped]
@@ -103,10 +104,10 @@ class IdempotencyKeys:
                 self._has_unconfirmed = anyio.Event()
             await anyio.sleep(LATER_S)
 
-    async def _claim(self, scoped: str, task_id: str) -> Claim:
+    async def _claim(self, scoped: str, task_id: str, ttl_s: float) -> Claim:
         deadline = anyio.current_time() + PATIENCE_S
         while True:
-            claim = await self._coord.claim(scoped, task_id, ttl_s=self._ttl_s)
+            claim = await self._coord.claim(scoped, task_id, ttl_s=ttl_s)
             if claim.confirmed or claim.task_id == task_id or anyio.current_time() >= deadline:
                 return claim
             await anyio.sleep(LOOK_S)

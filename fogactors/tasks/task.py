@@ -22,10 +22,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Para
 from msgspec import UNSET, MsgspecError, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from fogactors.calls import Arguments, Decoder, Function, reason, to_json
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, reason, to_json
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, TaskResultError, WireError
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.context import About, Context
+from fogactors.tasks.limits import Limit
 from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.resources import Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
@@ -77,6 +78,8 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     delay_s: float | None = None
     not_before: datetime | None = None
     idempotency_key: str | None = None
+    unique: Literal["args"] | None = None
+    unique_s: float | None = None
 
     def __post_init__(self) -> None:
         if self.priority not in PRIORITIES:
@@ -97,6 +100,12 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             raise TaskDefinitionError("not_before must have a time zone, as in datetime.now(UTC)")
         if self.not_before is not None and self.delay_s is not None:
             raise TaskDefinitionError("not_before and delay_s say the same thing; give one of them")
+        if self.unique not in (None, "args"):
+            raise TaskDefinitionError(f"unique must be 'args' or None, not {self.unique!r}")
+        if self.unique_s is not None and not (type(self.unique_s) in (int, float) and 0 < self.unique_s <= MAX_DELAY_S):
+            raise TaskDefinitionError(
+                f"unique_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.unique_s!r}"
+            )
 
 
 class SubmitsTasks(Protocol):
@@ -120,6 +129,8 @@ class TaskDef(Generic[P, R]):
 
     service: SubmitsTasks | None = None
     """The service to which `submit` publishes the task."""
+    limit: Limit | None = None
+    """What `at_once`, `rate` and `per` say."""
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -182,13 +193,30 @@ class TaskDef(Generic[P, R]):
         """The key of this call. A second submit with the same task name and key makes no second task."""
         return self._settings.idempotency_key
 
+    @property
+    def unique_s(self) -> float | None:
+        """Seconds after a submit in which the same key makes no second task."""
+        return self._settings.unique_s
+
+    def key_for(self, raw: Raw) -> str | None:
+        """Return the idempotency key of a call: the given one, or that of `unique`. Raises `TaskArgumentError`."""
+        if self._settings.unique is None or self._settings.idempotency_key is not None:
+            return self._settings.idempotency_key
+        try:
+            return f"args:{self._arguments.fingerprint(raw)}"
+        except BAD_VALUE as error:
+            raise TaskArgumentError(f"task {self.name}: unique='args': {reason(error)}") from error
+
     def call(self, *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]:
         """Return a call that is ready to submit, for `Service.submit_many`.
 
         Raises:
             TaskArgumentError: the arguments do not fit.
         """
-        return TaskCall(self, self.encode_args(*args, **kwargs))
+        raw = self.encode_args(*args, **kwargs)
+        if self.limit is not None:
+            self.limit_key(raw)  # the caller should hear of a missing field, not the dead letters
+        return TaskCall(self, raw)
 
     async def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of the task to its service, and return when the broker has confirmed it.
@@ -216,6 +244,8 @@ class TaskDef(Generic[P, R]):
         delay_s: float | UnsetType | None = UNSET,
         not_before: datetime | UnsetType | None = UNSET,
         idempotency_key: str | UnsetType | None = UNSET,
+        unique: Literal["args"] | UnsetType | None = UNSET,
+        unique_s: float | UnsetType | None = UNSET,
     ) -> Self:
         """Return a copy with other settings: `await client.submit(shrink.options(priority="high"), path)`.
 
@@ -232,6 +262,8 @@ class TaskDef(Generic[P, R]):
             delay_s: seconds from the submit to the earliest start.
             not_before: the earliest start, as a time with a time zone.
             idempotency_key: a second submit with this key makes no second task.
+            unique: `args`: the arguments are the key, unless one is given.
+            unique_s: seconds for which the key is remembered; by default `[coord] idempotency_ttl_s`.
 
         Raises:
             TaskDefinitionError: a value is invalid.
@@ -247,6 +279,8 @@ class TaskDef(Generic[P, R]):
             "delay_s": delay_s,
             "not_before": not_before,
             "idempotency_key": idempotency_key,
+            "unique": unique,
+            "unique_s": unique_s,
         }
         derived = copy.copy(self)
         derived._settings = _changed(self.name, self._settings, given)
@@ -273,6 +307,15 @@ class TaskDef(Generic[P, R]):
             return self._arguments.decode(raw)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
+
+    def limit_key(self, raw: Raw) -> str:
+        """Return the text that calls under the same limit share; empty without `per`. Raises `TaskArgumentError`."""
+        if self.limit is None or not self.limit.per:
+            return ""
+        try:
+            return self.limit.key(self._arguments.by_name(raw))
+        except Exception as error:  # a property of an argument may raise any error
+            raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
     def bind(self, task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return `(args, kwargs)` for one attempt, with its context and resources. Raises `TaskArgumentError`."""
@@ -373,6 +416,11 @@ class TaskDecorator:
         time_limit: float | None = None,
         retry: RetryPolicy | int | None = None,
         deadline_s: float | None = None,
+        at_once: int | None = None,
+        rate: str | None = None,
+        per: str | None = None,
+        unique: Literal["args"] | None = None,
+        unique_s: float | None = None,
         registry: Registry | None = None,
     ) -> _Decorator: ...
     def __call__(
@@ -389,6 +437,11 @@ class TaskDecorator:
         time_limit: float | None = None,
         retry: RetryPolicy | int | None = None,
         deadline_s: float | None = None,
+        at_once: int | None = None,
+        rate: str | None = None,
+        per: str | None = None,
+        unique: Literal["args"] | None = None,
+        unique_s: float | None = None,
         registry: Registry | None = None,
     ) -> Any:
         """Make a function a task, bare (`@task`) or with settings (`@task(priority="high")`).
@@ -405,6 +458,11 @@ class TaskDecorator:
             time_limit: seconds of one attempt.
             retry: a policy, or how many attempts may follow the first.
             deadline_s: seconds after the submit; a task that has not started by then does not run.
+            at_once: how many attempts may run at the same time, across all workers.
+            rate: how many attempts may start, evenly spaced, across all workers: `10/s`, `5/min`, `300/15min`, `2/d`.
+            per: a parameter or a field of one, such as `order.customer`. Each value has its own `at_once` and `rate`.
+            unique: `args`: a second submit with equal arguments makes no second task, and returns the first handle.
+            unique_s: for how many seconds after the first submit; by default `[coord] idempotency_ttl_s`.
 
         Raises:
             TaskDefinitionError: the function cannot be a task, or another one has its name.
@@ -421,6 +479,8 @@ class TaskDecorator:
                 "time_limit": time_limit,
                 "retry": retry,
                 "deadline_s": deadline_s,
+                "unique": unique,
+                "unique_s": unique_s,
             }
             function = Function(fn, f"task {called}", TaskDefinitionError)
             if name is None and (not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"):
@@ -429,6 +489,10 @@ class TaskDecorator:
             kind = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
             definition = kind(function, called, module, mode, _changed(called, TaskOptions(), settings))
             definition.service = self._service
+            try:
+                definition.limit = Limit.parse(at_once, rate, per, function.parameters)
+            except ValueError as error:
+                raise function.refused(str(error)) from None
             (registry or self._registry).add(definition)
             return definition
 

@@ -14,7 +14,7 @@ its deadlines go by it. When the broker is at rest (`fogactors.bus.embedded.idle
 next delay, so a task for tomorrow runs now, and by that clock it is tomorrow. While anything is in hand, ready or on
 its way time runs as it always does: what a task sleeps, its time limit, pauses of supervisors and what a test waits are
 real. So is the time of the store, because leases and heartbeats are renewed in real time: no result runs out because
-another task was waited for.
+another task was waited for. Only rates and idempotency keys go by the system's clock.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
 from fogactors.roles.reports import MetricsConfig, MetricsServer, Reports
 from fogactors.tasks.client import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.replay import DlqConfig
@@ -244,6 +245,16 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
         store = MemoryStore()
         url = name_broker(broker, store)
+
+        def skip_for_rate(seconds: float) -> bool:
+            # An executor holds a task during a short wait, so the broker would never be at rest.
+            if not skip_delays or seconds > 2 * AHEAD_S:
+                return False
+            clock.advance(seconds)
+            broker.clock_moved()
+            return True
+
+        store.skipped_s, store.skip = lambda: clock.skew_s, skip_for_rate
 
         def make_bus(name: str) -> Bus:
             return wrap_bus(name, MemoryBus(broker, name=name, max_body=max_body))

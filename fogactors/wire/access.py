@@ -108,6 +108,7 @@ _BEATS: Final = ("fog:beat:*", "fog:beats")
 _ENDS: Final = ("fog:result:*", "fog:attempt:*")
 _LETTERS: Final = ("fog:dlq:*",)
 _SCHEDULES: Final = "fog:schedule:*"
+_LIMITS: Final = "fog:limit:*"
 _DONE: Final = ("fog:done:*",)
 _CLUSTER_EVENTS: Final = "fog:cluster:events"
 _ALL: Final = ".*"
@@ -137,8 +138,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL),
         tasks=True,
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled"),
-        channels=_DONE,
+        keys=(*_BEATS, *_ENDS, "fog:cancelled", "fog:steps:*", _LIMITS),
+        channels=(*_DONE, _LIMITS),
     ),
     "dlq-reaper": Grant(
         write=(RESULTS, REPLIES, METRICS, PARKED, DLX, TASKS, *_RETRY),
@@ -180,8 +181,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         makes=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled", _SCHEDULES),
-        channels=_DONE,
+        keys=(*_BEATS, *_ENDS, "fog:cancelled", _SCHEDULES, "fog:steps:*", _LIMITS),
+        channels=(*_DONE, _LIMITS),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(

@@ -21,6 +21,7 @@ from fogactors.coord import (
     ParkedLetter,
     done_channel,
 )
+from fogactors.coord.limits import Permit
 from fogactors.coord.redis import RedisCoord
 from fogactors.errors import CoordRefused, LeaseLost
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
@@ -39,6 +40,7 @@ LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
 FATE = DeadLetterFate(id="a", state="replayed", at=AT)
 RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
 CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
+PERMIT = Permit("k", "fog:limit:shop", "ticket", "holder", 1, 0.0, 1.0)
 NODE = "rabbit@rabbitmq1"
 EVENTS = "fog:cluster:events"
 INCARNATION = incarnation_key(NODE)
@@ -46,6 +48,7 @@ INCARNATION = incarnation_key(NODE)
 BEATS = {"beat", "beats", "check_writable"}
 ENDS = {"record", "result", "cancel", "begin", "release_start", "notify_done", "listen_done"}
 LETTERS = {"position", "apply", "mark", "get", "scan", "sweep"}
+RUNS = {"acquire_permit", "renew_permit", "release_permit", "listen_limits", "put_step"}
 NOTICES = {"notify_events", "listen_events"}
 SUBMITS = ENDS | LETTERS | {"cancelled", "claim", "confirm"}
 LOOKS = {"cluster_members", "holder", "holder_stopping", "incarnation"}
@@ -55,21 +58,21 @@ CLUSTER = LOOKS | {
 }
 
 MAY = {
-    "tier-executor": BEATS | ENDS | {"cancelled"},
+    "tier-executor": BEATS | ENDS | RUNS | {"cancelled"},
     "dlq-reaper": BEATS | (ENDS - {"cancel"}) | LETTERS,
     "metrics-sink": BEATS,
     "node-sentinel": BEATS | CLUSTER | NOTICES,
     "heartbeat": BEATS,
     "submitter": SUBMITS,
     "task-submitter": SUBMITS,
-    "task-worker": BEATS | ENDS | {"cancelled"},
+    "task-worker": BEATS | ENDS | RUNS | {"cancelled"},
     "event-publisher": set(),
     "event-subscriber": {"claim", "confirm"},
     "rpc-caller": set(),
     "rpc-server": set(),
     "operator": SUBMITS | BEATS | LOOKS | NOTICES,
-    "admin": SUBMITS | BEATS | CLUSTER | NOTICES,
-    "redis-admin": SUBMITS | BEATS | CLUSTER | NOTICES,
+    "admin": SUBMITS | RUNS | BEATS | CLUSTER | NOTICES,
+    "redis-admin": SUBMITS | RUNS | BEATS | CLUSTER | NOTICES,
 }
 for each in ("task-submitter", "task-worker", "operator", "admin", "redis-admin"):
     MAY[each] = MAY[each] | {"swap_schedule"}
@@ -103,6 +106,11 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
         "listen_done": lambda: listen(done_channel("me-1")),
         "notify_events": lambda: coord.notify(EVENTS, "{}"),
         "listen_events": lambda: listen(EVENTS),
+        "acquire_permit": lambda: coord.limits.acquire(PERMIT),
+        "renew_permit": lambda: coord.limits.renew(PERMIT),
+        "release_permit": lambda: coord.limits.release(PERMIT, 0.0),
+        "listen_limits": lambda: listen(PERMIT.channel),
+        "put_step": lambda: coord.steps.put("me-1", "charge", "1", 60),
         "position": coord.letters.position,
         "apply": lambda: coord.letters.apply(None, [LETTER], 0),
         "mark": lambda: coord.letters.mark(FATE),

@@ -228,6 +228,7 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         await up.coord.record(ended)
         await up.coord.cancel(cancelled)
         await up.coord.claim(key, one, ttl_s=60)
+        await up.coord.steps.put(one, "charge", "7", 60)
         await up.coord.confirm(key, one, ttl_s=60)
         await up.move("store")
         result = await new.result(one)
@@ -236,6 +237,7 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert (await new.cancelled())[two] == 0
         claim = await new.claim(key, "another", ttl_s=60)
         assert (claim.task_id, claim.confirmed) == (one, True)
+        assert await new.steps.get(one, "charge") == "7"
 
 
 async def test_schedules_are_copied_and_a_repeated_step_does_not_turn_them_back(services):

@@ -15,6 +15,7 @@ SOURCES = sources(TIERS, "heavy")
 class Task:
     def __init__(self, source, amount, since=0.0):
         self.source, self.amount, self.since = source, amount, since
+        self.woken = None
 
 
 def task(source=SOURCES[0], amount=None, since=0.0):

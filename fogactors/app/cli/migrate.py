@@ -68,7 +68,7 @@ async def migrate(
         for name, count in (+counts).items():
             print_line(f"{count:>9,}  {name}")
     if store is None:
-        say("schedules, results, cancellations and idempotency keys stay here; --store names a Redis for them")
+        say("schedules, results, cancellations, steps and idempotency keys stay here; --store names a Redis for them")
     for queue in last.full:
         say(f"the new broker takes no more for {queue}; start workers there")
     if last.left or last.held:

@@ -7,6 +7,7 @@ The way of a task, in the order of `actor.py`:
 | the broker delivers it | `intake.py`, `Intake` |
 | can it run here, and at once? | `TierExecutor._admit`, `admission.py` |
 | it waits for its turn and its share of the tier | `run_queue.py`, `policy.py` |
+| if it has a limit, it asks for a permit | `TierExecutor._run_limited`, `limiter.py` |
 | its function runs | `TierExecutor._run`, `attempt.py` |
 | its result is stored with all that end meanwhile, then acked | `TierExecutor._record_results`, `settle.py` |
 

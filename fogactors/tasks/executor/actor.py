@@ -21,7 +21,7 @@ from fogactors.bus.base import Bus, Delivery
 from fogactors.calls import error_info
 from fogactors.coord.base import Coord
 from fogactors.core import Actor, Exit, StopRequested, Timer
-from fogactors.errors import ActorError, BusError, TaskDefinitionError
+from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import Task
 from fogactors.tasks.budget import MemoryBudget
 from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
@@ -30,6 +30,7 @@ from fogactors.tasks.executor.admission import (
     Refused,
     UnknownTasks,
     early_by,
+    is_checked_later,
     is_suspect,
     is_unknown,
     may_have_run,
@@ -37,11 +38,12 @@ from fogactors.tasks.executor.admission import (
     too_late,
     waited_s,
 )
-from fogactors.tasks.executor.attempt import Attempt, Cancelled, GaveUp, NotRun, Outcome, Succeeded, error_of
+from fogactors.tasks.executor.attempt import Attempt, Cancelled, Crashed, GaveUp, NotRun, Outcome, Succeeded, error_of
 from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
+from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
 from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_delayed
@@ -49,10 +51,13 @@ from fogactors.tasks.executor.store import Store
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.limits import Limit
 from fogactors.tasks.place import Place, current
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import Cancel, GetLoad, Pause, PauseState, Refresh, Resume, TaskWhere, Where
+from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TierRoutes
+from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_far
 from fogactors.tasks.tracing import handling
@@ -121,6 +126,8 @@ class TierExecutor(Actor[Any]):
     async def on_start(self) -> None:
         config, now, emit = self._config, self.ctx.now, self.ctx.emit
         routes = config.routes or TierRoutes(self._tiers.lightest.name)
+        self._steps = StepStore(self._coord, config.step_ttl_s, config.result_inline_bytes)
+        current_store.set(self._steps)  # before `Jobs` copies the context
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
         self._pool = self._make_pool()
@@ -156,6 +163,7 @@ class TierExecutor(Actor[Any]):
             retry_routing_key=routes.retry_routing_key,
             feed=config.feed,
         )
+        self._limiter = Limiter(self._coord, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
         self._watchdog = Watchdog(
             self._bus,
             self._intake,
@@ -175,6 +183,7 @@ class TierExecutor(Actor[Any]):
                 tasks.start_soon(self._cancelled.run)
                 tasks.start_soon(self._begin)
                 tasks.start_soon(self._watchdog.run)
+                tasks.start_soon(self._limiter.listen)
                 tick_s = min(TICK_S, max(self._config.help_after_s, 0.05)) if self._intake.can_help else TICK_S
                 self.ctx.send_every(tick_s, _TICK)
                 await super().run()
@@ -196,6 +205,7 @@ class TierExecutor(Actor[Any]):
         with anyio.move_on_after(KILL_S, shield=True):
             async with anyio.create_task_group() as ends:
                 ends.start_soon(self._pool.close)
+                ends.start_soon(self._limiter.close)
                 if exit.kind != "killed":  # a killed executor may hang in one of its tasks, so their starts count
                     with suppress(Exception):  # an error here must not keep the processes alive
                         await self._settler.release_starts()
@@ -308,7 +318,9 @@ class TierExecutor(Actor[Any]):
         if suspect is not None and self._intake.unsettled - self._queue.suspended > 1:
             return
         while (held := self._queue.start()) is not None:
-            held.job = self._jobs.start(self._run(held), f"task {held.task.name} {held.task.id}")
+            limit = held.definition.limit
+            run = self._run(held) if limit is None else self._run_limited(held, limit)
+            held.job = self._jobs.start(run, f"task {held.task.name} {held.task.id}")
         if self._queue.held_back_s and not (self._start_timer and self._start_timer.pending):
             self._start_timer = self.ctx.send_after(self._queue.held_back_s, None)
         if not self._queue.has_room:
@@ -384,6 +396,8 @@ class TierExecutor(Actor[Any]):
     def _release(self, held: Held, place: Place) -> None:
         """Give the share of a task that has ended to the next one."""
         place.is_over = True
+        if held.definition.limit is not None:
+            self._limiter.release(held)
         self._intake.ended(held.subscription)
         self._clear_suspended(held)
         self._queue.release(held)
@@ -408,9 +422,17 @@ class TierExecutor(Actor[Any]):
 
     async def _settle(self, held: Held, outcome: Outcome) -> None:
         await self._settler.retry_until_published(held.delivery, lambda: self._settler.settle(held, outcome))
+        if held.definition.limit is not None and held.started is None and not isinstance(outcome, NotRun):
+            self._jobs.start(self._limiter.withdraw(held, held.definition.limit))
         self._settled(held)
 
     def _settled(self, held: Held) -> None:
+        if held.task.id in self._steps.users:
+            self._steps.users.remove(held.task.id)
+            if held.result is not None:
+                self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
+        if held.definition.limit is not None:
+            self._limiter.forget(held)
         self._queue.ended(held)
         self._count_settled(held.subscription)
         self._on_task_released(held)
@@ -433,7 +455,7 @@ class TierExecutor(Actor[Any]):
         """Queue a task that may have run before or may be early, unless it is settled without a run."""
         held.looked_up = True
         if await self._settler.retry_until_published(held.delivery, lambda: self._settle_unrun(held)) is False:
-            if is_suspect(held):
+            if is_suspect(held) and held.definition.limit is None:
                 self._isolate(held)
             self._queue.put(held)
             self._go_on_soon()
@@ -450,7 +472,7 @@ class TierExecutor(Actor[Any]):
             await self._settler.delay(held, rest_s)
         elif is_unknown(held) and not may_have_run(held):
             await self._offer_to_others(held)  # before the store is asked, because asking counts a start
-        elif await self._settler.settle_if_over(held):
+        elif not is_checked_later(held) and await self._settler.settle_if_over(held):
             return True
         elif held.task in self._cancelled:  # cancelled during the look-up
             await self._settler.cancelled(held)
@@ -478,7 +500,7 @@ class TierExecutor(Actor[Any]):
         for held in self._queue.pull(lambda held: which(held.task)):
             self._jobs.start(self._settle(held, Cancelled()))
 
-    def _stop_attempt(self, held: Held, outcome: Cancelled | NotRun) -> None:
+    def _stop_attempt(self, held: Held, outcome: Cancelled | Crashed | NotRun) -> None:
         if held.job is None:
             return  # its function has ended
         is_first = held.stopped is None
@@ -505,7 +527,8 @@ class TierExecutor(Actor[Any]):
         own = self._tier.slots + reserve(self._pace, config.look_ahead)
         for subscription in self._intake.resize(own, reserve(self._pace, 1)):
             self._replace(subscription)
-        for held in self._queue.pull_beyond(max(self._tier.slots + config.look_ahead, int(self._pace))):
+        most = max(self._tier.slots + config.look_ahead, int(self._pace)) + self._queue.limited
+        for held in self._queue.pull_beyond(most):
             self._jobs.start(self._settle(held, NotRun("it would wait here for more than a second")))
 
     async def _reopen(self, subscription: Subscription) -> None:
@@ -515,9 +538,77 @@ class TierExecutor(Actor[Any]):
             gone = self._queue.pull(lambda held: held.subscription is subscription)
             self._jobs.start(self._settler.release_starts(gone))
             for held in gone:
+                self._limiter.forget(held)
                 self._on_task_released(held)
             if await self._intake.drop(subscription) and not subscription.helps:
                 self._tasks.start_soon(self._intake.keep_trying, subscription.source)
+
+    # -- tasks with a limit
+
+    async def _run_limited(self, held: Held, limit: Limit) -> None:
+        """Run a task if it gets a permit. Otherwise release its share of the tier, and let it wait."""
+        if held is self._suspect or held.stopped or too_late(held.task, self._config.now(), self._coord.clock):
+            return await self._run(held)  # a suspect has its permit, and the others end without a run
+        try:
+            delay_s = await self._limiter.acquire(held, limit)
+        except TaskArgumentError as error:
+            self._release_unrun(held)
+            return await self._settle(held, GaveUp("bad_arguments", error_info(error)))
+        if delay_s is not None:
+            return await self._wait_for_permit(held, delay_s)
+        return await self._run_permitted(held)
+
+    async def _run_permitted(self, held: Held) -> None:
+        """Run a task that has its permit, after the checks that other tasks get at their delivery."""
+        if held.looked_up and not self._settler.has_start(held):
+            look_up = partial(self._settler.settle_if_over, held)
+            if await self._settler.retry_until_published(held.delivery, look_up) is not False:
+                self._release_unrun(held)
+                return self._settled(held)
+        if not is_suspect(held) or held.stopped:
+            return await self._run(held)
+        # Isolated only now, or it would stop an executor each time that it asks.
+        held.job = None
+        self._release_unrun(held)
+        self._queue.ended(held)
+        if self._refuses is not None:
+            return await self._settle(held, NotRun(self._refuses))
+        self._isolate(held)
+        return self._queue.put(held)
+
+    async def _wait_for_permit(self, held: Held, delay_s: float) -> None:
+        """Let a task wait in a delay queue, or here if `delay_s` is 0."""
+        self._release_unrun(held)
+        if self._settler.has_start(held):
+            await self._settler.release_starts([held])  # it cannot be the cause of a crash while it waits
+        held.job = None
+        if held.stopped is not None:
+            await self._settle(held, held.stopped)
+        elif delay_s or self._refuses is not None:
+            self._limiter.forget(held)
+            self._queue.ended(held)
+            postpone = partial(self._settler.postpone, held, delay_s or MIN_STEP_S)
+            await self._settler.retry_until_published(held.delivery, postpone)
+            self._settled(held)
+        else:
+            self._queue.set_aside(held)
+            self._limiter.wait(held)
+            if self._intake.is_crowded(held.subscription):
+                self._replace(held.subscription)
+
+    def _on_permit_lost(self, held: Held) -> None:
+        # As a crash, which is counted: a task that blocks the loop loses its permit each time, and would run for ever.
+        self._stop_attempt(held, Crashed("it lost its permit"))
+        self._hand_back_all("it lost its permit", lambda each: each is held)  # a suspect waits with its permit
+
+    def _release_unrun(self, held: Held) -> None:
+        self._queue.release(held)
+        self._go_on_soon()
+
+    def _wake(self, held: Held) -> None:
+        held.woken = self.ctx.now()
+        self._queue.wake(held)
+        self._go_on_soon()
 
     # -- tasks that wait for other tasks
 
@@ -530,7 +621,7 @@ class TierExecutor(Actor[Any]):
         held.is_suspended = True
         subscription = held.subscription
         subscription.suspended += 1
-        if subscription.suspended >= subscription.prefetch:  # the broker sends no more until one of them is settled
+        if subscription.suspended + subscription.limited >= subscription.prefetch:  # the broker sends no more
             self._replace(subscription)
 
     def _unsuspend(self, held: Held) -> anyio.Event:

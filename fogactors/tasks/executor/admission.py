@@ -169,6 +169,14 @@ def may_have_run(held: Held) -> bool:
     return held.delivery.redelivered or held.task.attempt > 1 or held.task.hops > 0
 
 
+def is_checked_later(held: Held) -> bool:
+    """Return whether the store is asked about earlier runs only when the task has a permit.
+
+    A task with a limit may come by many times before that. A redelivery is checked at once, to count its crash.
+    """
+    return held.definition.limit is not None and not held.delivery.redelivered
+
+
 def early_by(held: Held, now: datetime, clock: Clock) -> float:
     """Return how many seconds a task must still wait; 0 if it may start now.
 

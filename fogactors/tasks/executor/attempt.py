@@ -64,7 +64,7 @@ class GaveUp(Struct, frozen=True):
 
 
 class Crashed(Struct, frozen=True):
-    """The worker process died. The broker delivers the task again, and the store counts the crashes."""
+    """The worker process died, or the permit was lost. The task is delivered again, and the store counts a crash."""
 
     error: str
 

@@ -9,6 +9,8 @@ from datetime import datetime
 
 from fogactors.bus.base import MAX_BODY
 from fogactors.coord.base import RESULT_TTL_S
+from fogactors.coord.steps import STEP_TTL_S
+from fogactors.tasks.limits import LEASE_S
 from fogactors.tasks.routes import Routes
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, utc_now
@@ -44,6 +46,9 @@ class ExecutorConfig:
     """MiB that the node has for tasks. No task may take more, whatever its tier has."""
     unknown_for_s: float = UNKNOWN_FOR_S
     """Time for which a task with an unknown name is offered to other executors before it becomes a dead letter."""
+    limit_lease_s: float = LEASE_S
+    """Time that a permit under `at_once` lasts without a renewal."""
+    step_ttl_s: float = STEP_TTL_S
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
     """The largest result that is stored."""

@@ -46,6 +46,7 @@ class Subscription:
         unsettled: the number of unsettled deliveries.
         received: the number of all deliveries.
         suspended: how many of its tasks wait for other tasks.
+        limited: how many of its tasks wait for a permit.
     """
 
     source: Source
@@ -59,6 +60,7 @@ class Subscription:
     unsettled: int = 0
     received: int = 0
     suspended: int = 0
+    limited: int = 0
 
 
 class Lost(Struct, frozen=True):
@@ -219,9 +221,19 @@ class Intake:
         self._prefetch, self._helping_prefetch = own, helping
 
         def differs(each: Subscription) -> bool:
-            return not each.prefetch / 2 < (helping if each.helps else own) < each.prefetch * 2
+            return not each.prefetch / 2 < self._prefetch_for(each.source, helps=each.helps) < each.prefetch * 2
 
         return [each for each in self.active if not each.replaced and differs(each)]
+
+    def is_crowded(self, subscription: Subscription) -> bool:
+        """Return whether tasks that wait for a permit use prefetch that other tasks need."""
+        needed = max(self._helping_prefetch if subscription.helps else self._prefetch, subscription.suspended + 1)
+        return not subscription.replaced and subscription.prefetch - subscription.limited < needed
+
+    def _prefetch_for(self, source: Source, *, helps: bool) -> int:
+        # Room for as many again as wait for a permit, so that a growing number needs few new consumers.
+        limited = sum(each.limited for each in self._open if each.source == source)
+        return (self._helping_prefetch if helps else self._prefetch) + limited
 
     async def replace(self, stalled: Subscription) -> None:
         """Subscribe again and cancel the old consumer.
@@ -268,7 +280,7 @@ class Intake:
             await self.close_channel(each)
 
     async def _subscribe(self, source: Source, *, helps: bool) -> None:
-        prefetch = self._helping_prefetch if helps else self._prefetch
+        prefetch = self._prefetch_for(source, helps=helps)
         subscription = Subscription(source, self._queues[source], helps, prefetch)
 
         def on_delivery(delivery: Delivery) -> None:

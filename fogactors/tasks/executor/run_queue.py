@@ -66,6 +66,8 @@ class RunQueue:
         self._guarantee_every = guarantee_every
         self._waiting: dict[Source, deque[Held]] = {}
         """Only sources of which a task waits."""
+        self._limited: dict[Held, None] = {}
+        """The tasks that wait for a permit, as an ordered set."""
         self._running: set[Held] = set()
         self._with_share: set[Held] = set()
         self._turn = Turn()
@@ -87,7 +89,12 @@ class RunQueue:
 
     @property
     def waiting(self) -> int:
-        return sum(map(len, self._waiting.values()))
+        return sum(map(len, self._waiting.values())) + self.limited
+
+    @property
+    def limited(self) -> int:
+        """The number of tasks that wait for a permit."""
+        return len(self._limited)
 
     def load(self, *, helping: bool, unrecorded: int) -> Load:
         return Load(self._own, self._size, self.free, len(self._running), self.waiting, helping, unrecorded)
@@ -102,10 +109,10 @@ class RunQueue:
             now: the same moment on the event loop's clock.
         """
         waiting = (held for queue in self._waiting.values() for held in queue)
-        held = next((held for held in (*self._running, *waiting) if held.task.id == task_id), None)
+        held = next((held for held in (*self._running, *waiting, *self._limited) if held.task.id == task_id), None)
         if held is None:
             return None
-        progress, note = progress_of(task_id)
+        progress, note = (None, "its limit is reached") if held in self._limited else progress_of(task_id)
         return TaskWhere(
             state="running" if held in self._running else "waiting",
             name=held.task.name,
@@ -126,7 +133,9 @@ class RunQueue:
 
     def pull(self, which: Callable[[Held], bool] = lambda _: True) -> list[Held]:
         """Remove and return the waiting tasks that `which` selects."""
-        pulled: list[Held] = []
+        pulled = [held for held in self._limited if which(held)]
+        for held in pulled:
+            self._end_wait(held)
         for source, queue in list(self._waiting.items()):
             kept: deque[Held] = deque()
             for held in queue:
@@ -141,6 +150,24 @@ class RunQueue:
         """Remove and return the tasks that wait behind the first `most` of their source."""
         behind = {held for queue in self._waiting.values() for held in islice(queue, most, None)}
         return self.pull(behind.__contains__) if behind else []
+
+    # -- tasks that wait for a permit
+
+    def set_aside(self, held: Held) -> None:
+        """Keep a task that got no permit out of the way of others, until `wake` or `pull`."""
+        self._running.discard(held)
+        self._limited[held] = None
+        held.subscription.limited += 1
+
+    def wake(self, held: Held) -> None:
+        """Make a task the next of its source, if it was set aside."""
+        if held in self._limited:
+            self._end_wait(held)
+            self._waiting.setdefault(held.source, deque()).appendleft(held)
+
+    def _end_wait(self, held: Held) -> None:
+        del self._limited[held]
+        held.subscription.limited -= 1
 
     # -- shares of the tier
 
@@ -233,7 +260,7 @@ class RunQueue:
     @property
     def helped_since(self) -> float | None:
         """When the oldest waiting task of a smaller tier arrived, on the event loop's clock."""
-        return min((held.since for held in self._heads(own=False)), default=None)
+        return min((held.woken or held.since for held in self._heads(own=False)), default=None)
 
     def is_helped(self, held: Held) -> bool:
         """Return whether a task belongs to a smaller tier."""

@@ -69,6 +69,7 @@ class Held(Struct, eq=False):
         source: the queue that it came from.
         amount: what it uses of the tier while it runs.
         since: when it was delivered, on the event loop's clock.
+        woken: when it was last woken to ask for a permit, on the same clock.
         limit_s: its time limit, in seconds.
         started: when this attempt started; `None` while it waits.
         job: the asyncio task that runs its function; `None` before and after that.
@@ -77,7 +78,7 @@ class Held(Struct, eq=False):
         stopped: the outcome if the executor ends the attempt.
         looked_up: whether the store was asked about it, which registers the start of its attempt there.
         is_suspended: whether it runs, but has released its share to wait for another task.
-        result: its result, once it was offered to the store together with others.
+        result: the result of its success, once it was offered to the store.
         is_settled: whether it was settled together with others.
         starts: the number that `Coord.begin` returned; `None` for a fresh delivery, or if the store did not answer.
     """
@@ -94,12 +95,13 @@ class Held(Struct, eq=False):
     ended: datetime | None = None
     is_abandoned: bool = False
     job: Job | None = None
-    stopped: Cancelled | NotRun | None = None
+    stopped: Cancelled | Crashed | NotRun | None = None
     looked_up: bool = False
     is_suspended: bool = False
     result: TaskResult | None = None
     is_settled: bool = False
     starts: int | None = None
+    woken: float | None = None
 
     @property
     def crashes(self) -> int:
@@ -228,7 +230,8 @@ class Settler:
     async def succeeded(self, held: Held, outcome: Succeeded) -> None:
         """Store the result of a task. Raises `BusError`."""
         # The same as in `succeeded_all`: the store may have taken it then, and only its answer was late.
-        await self._record(held, held.result or self._result(held, "succeeded", outcome))
+        held.result = held.result or self._result(held, "succeeded", outcome)
+        await self._record(held, held.result)
         await self._ack(held)
 
     async def succeeded_all(self, ended: Sequence[tuple[Held, Succeeded]]) -> None:
@@ -315,6 +318,11 @@ class Settler:
         await self._put_back(held, rest_s, **due)
         await self._ack(held)
 
+    async def postpone(self, held: Held, wait_s: float) -> None:
+        """Put a task that waits for a permit into a delay queue of at most `wait_s` seconds. Raises `BusError`."""
+        await self._put_back(held, wait_s)
+        await self._ack(held)
+
     async def offer_to_others(self, held: Held, wait_s: float) -> None:
         """Republish a task with an unknown name, for an executor that knows it. Raises `BusError`."""
         await self._put_back(held, wait_s, unknown_s=held.task.unknown_s + wait_s)
@@ -343,6 +351,10 @@ class Settler:
         else:
             return False
         return True
+
+    def has_start(self, held: Held) -> bool:
+        """Return whether a crash of this process would count for a task that was looked up."""
+        return held in self._begun
 
     async def release_starts(self, helds: Iterable[Held] | None = None) -> None:
         """Release the starts of unsettled tasks, by default of all, so that they do not count as crashes."""

@@ -1,0 +1,303 @@
+"""The limits of tasks in one executor: ask the store for a permit, wait for it, and keep it while the task runs.
+
+A task asks when it has a slot, so that a permit is used at once. Without a permit it gives the slot up, and its ticket
+is on the store's waiting list. Where the task waits depends on its position there:
+
+* Near the front it stays in the executor, unsettled, until a notice calls its ticket. The shortest delay queue takes a
+  second, so short tasks would crawl if all waited there.
+* Further back it goes to a delay queue, the longer the further back, and returns before its turn. So a backlog neither
+  blocks its queue nor circles through the broker every second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import insort
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass, field
+from datetime import UTC
+from typing import Final, TypeVar
+from uuid import uuid4
+
+import anyio
+
+from fogactors.coord.base import Coord
+from fogactors.coord.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
+from fogactors.errors import CoordError, CoordUnavailable, TaskArgumentError
+from fogactors.tasks.events import LimitsUnavailable, PermitLost
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.settle import Held, event_fields
+from fogactors.tasks.limits import Limit
+from fogactors.tasks.retry import MIN_STEP_S
+from fogactors.tasks.routes import ServiceRoutes
+
+T = TypeVar("T")
+
+AHEAD_S: Final = 4.0
+"""A task returns this long before its turn, and leaves only for at least as long: a return costs as much as a run."""
+FRONT: Final = 500
+"""The positions of one limit that may wait in executors."""
+MOST_WAITING: Final = 1000
+"""Tasks that may wait in one executor."""
+ANSWER_S: Final = 2.0
+"""The deadline of one call to the store."""
+POLL_S: Final = 2.0
+"""How often the first waiting task of a limit asks, in case a notice was lost or the store is unavailable."""
+OUTAGE_DELAY_S: Final = 16.0
+"""The delay of tasks beyond `MOST_WAITING` while the store is unavailable."""
+
+FASTEST_S: Final = 0.004
+SLOWEST_S: Final = 0.5
+"""The range of the estimated time between two starts. The upper end keeps tasks near in case runs become shorter."""
+SAFE_GUESS_S: Final = 16.0
+"""A wrong estimate may leave permits unused. Up to this delay half of it is relied on, and beyond only a fifth."""
+LONGEST_GUESS_S: Final = 64.0
+LONGEST_DELAY_S: Final = 1024.0
+"""The longest delay by an estimated run time, and by a rate. The tasks before this one may be short, or cancelled."""
+
+RENEW_AFTER: Final = 0.2
+STOP_AFTER: Final = 0.8
+"""Parts of a lease. Without a renewal a task is stopped early enough to end before another one gets its permit."""
+
+
+def delay_for(permit: Permit, wait: Wait) -> float:
+    """Return for how many seconds a waiting task should go to a delay queue; 0 if it should stay."""
+    by_rate_s = wait.rate_s + wait.position * permit.interval_s
+    # A stall of up to a lease may be a crashed holder, which says nothing about run times.
+    run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s) if wait.run_s else wait.stalled_s
+    pace_s = min(max(FASTEST_S, wait.lag_s) + (run_s / permit.at_once if permit.at_once else 0.0), SLOWEST_S)
+    turn_s = (wait.position - permit.at_once) * pace_s
+    by_guess_s = max(min(turn_s / 2, SAFE_GUESS_S), min(turn_s / 5, LONGEST_GUESS_S))
+    spare_s = max(min(by_rate_s - AHEAD_S, LONGEST_DELAY_S), by_guess_s)
+    return max(spare_s, AHEAD_S) if spare_s >= AHEAD_S or wait.position >= FRONT else 0.0
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    """A task that has asked for a permit. `again_at`: when it asks again, on the event loop's clock."""
+
+    held: Held
+    permit: Permit
+    again_at: float = 0.0
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """The requests for one limit, by ticket. Only the first one asks again, when the timer fires."""
+
+    requests: list[_Request] = field(default_factory=list[_Request])
+    timer: asyncio.TimerHandle | None = None
+
+
+class Limiter:
+    """The permits of one executor, and its requests for them.
+
+    Args:
+        coord: the store.
+        config: the executor's configuration.
+        emit: takes log events.
+        wake: lets a waiting task ask again.
+        stop: ends the attempt of a task that has lost its permit.
+    """
+
+    def __init__(
+        self,
+        coord: Coord,
+        config: ExecutorConfig,
+        *,
+        emit: Callable[[object], None],
+        wake: Callable[[Held], None],
+        stop: Callable[[Held], None],
+    ) -> None:
+        self._coord = coord
+        self._config = config
+        self._emit = emit
+        self._wake = wake
+        self._stop = stop
+        self._loop = asyncio.get_running_loop()
+        self._service = config.routes.service if isinstance(config.routes, ServiceRoutes) else ""
+        self._channel = f"fog:limit:{self._service}"
+        self._requests: dict[Held, _Request] = {}
+        self._waiting: dict[str, _Waiting] = {}
+        self._ended: dict[Held, anyio.Event] = {}
+        """The tasks that have a permit."""
+        self._keepers: dict[Held, asyncio.Task[None]] = {}
+        self._is_needed = anyio.Event()
+        self._unavailable_until: float | None = None
+
+    # -- asking
+
+    async def acquire(self, held: Held, limit: Limit) -> float | None:
+        """Ask for the permit of a task.
+
+        Returns:
+            `None` if it may run, until `release`. 0 if it should `wait` here. Otherwise its seconds in a delay queue.
+
+        Raises:
+            TaskArgumentError: its arguments lack what `per` names.
+        """
+        request = self._requests.get(held) or self._add(held, self._permit(held, limit))
+        permit, asked = request.permit, self._loop.time()
+        request.again_at = asked + POLL_S  # before the call, because a notice may overtake the answer
+        try:
+            wait = await self._ask(permit)
+        except CoordError:
+            return OUTAGE_DELAY_S if len(self._requests) > MOST_WAITING else 0.0
+        if wait is None:
+            self.forget(held)
+            if permit.at_once:
+                ended = self._ended[held] = anyio.Event()
+                # Not a job of the executor: a thread outlives an executor that restarts, and so must its permit.
+                self._keepers[held] = self._loop.create_task(self._keep(held, permit, asked, ended), context=Context())
+            return None
+        request.again_at = min(request.again_at, self._loop.time() + wait.again_s)
+        if len(self._requests) <= MOST_WAITING:
+            return delay_for(permit, wait)
+        return delay_for(permit, wait) or (AHEAD_S if wait.position else MIN_STEP_S)
+
+    def _permit(self, held: Held, limit: Limit) -> Permit:
+        task = held.task
+        return Permit(
+            key=f"{self._service} {task.name} {held.definition.limit_key(task.args)}",
+            channel=self._channel,
+            ticket=f"{task.created.astimezone(UTC):%Y%m%d%H%M%S%f} {task.id}",
+            holder=f"{self._config.worker}:{uuid4().hex[:12]}",
+            at_once=limit.at_once,
+            interval_s=limit.interval_s,
+            lease_s=self._config.limit_lease_s,
+        )
+
+    async def _ask(self, permit: Permit) -> Wait | None:
+        """Call the store through a circuit breaker, so that a silent store does not fill the slots with requests."""
+        if self._unavailable_until is not None:
+            if self._loop.time() < self._unavailable_until:
+                raise CoordUnavailable
+            self._unavailable_until = self._loop.time() + ANSWER_S
+        try:
+            wait = await _within(min(ANSWER_S, permit.lease_s / 2), self._coord.limits.acquire(permit))
+        except CoordError as error:
+            if self._unavailable_until is None:
+                self._emit(LimitsUnavailable(at=self._config.now(), worker=self._config.worker, error=str(error)))
+            self._unavailable_until = self._loop.time() + POLL_S / 2
+            raise
+        self._unavailable_until = None
+        return wait
+
+    # -- waiting
+
+    def wait(self, held: Held) -> None:
+        """Wake a task when it should ask again."""
+        self._is_needed.set()
+        self._set_timer(self._waiting[self._requests[held].permit.key])
+
+    def forget(self, held: Held) -> None:
+        """Drop the request of a task, or a permit that it has not used. Its ticket keeps its position."""
+        if held.started is None:
+            self.release(held)
+        if (request := self._requests.pop(held, None)) is not None:
+            waiting = self._waiting[request.permit.key]
+            waiting.requests.remove(request)
+            self._set_timer(waiting)
+            if not waiting.requests:
+                del self._waiting[request.permit.key]
+
+    async def withdraw(self, held: Held, limit: Limit) -> None:
+        """Take a task that will never run off the waiting list, so that the next one need not wait for it."""
+        if self._unavailable_until is None:
+            with suppress(CoordError, TaskArgumentError):
+                await _within(ANSWER_S, self._coord.limits.release(self._permit(held, limit), 0.0))
+
+    async def listen(self) -> None:
+        """Wake the tasks that the store calls, from the first wait on. Runs until cancelled."""
+        await self._is_needed.wait()
+        while True:
+            with suppress(CoordError):
+                async with self._coord.listen(self._channel) as notices:
+                    for waiting in self._waiting.values():  # their notices may have been missed
+                        self._call(waiting, waiting.requests[0].permit.ticket)
+                    async for notice in notices:
+                        key, _, ticket = notice.partition("\n")
+                        if key in self._waiting:
+                            self._call(self._waiting[key], ticket)
+            await anyio.sleep(POLL_S)
+
+    def _add(self, held: Held, permit: Permit) -> _Request:
+        request = self._requests[held] = _Request(held, permit)
+        insort(self._waiting.setdefault(permit.key, _Waiting()).requests, request, key=lambda it: it.permit.ticket)
+        return request
+
+    def _call(self, waiting: _Waiting, ticket: str) -> None:
+        """Wake a ticket, and earlier ones, which are missing from the store's list."""
+        first = waiting.requests[0]
+        first.again_at = min(first.again_at, self._loop.time() + PASS_AGAIN_S)  # the ticket may not come
+        self._set_timer(waiting)
+        for request in waiting.requests:
+            if request.permit.ticket > ticket:
+                break
+            request.again_at = 0.0
+            self._wake(request.held)
+
+    def _set_timer(self, waiting: _Waiting) -> None:
+        if waiting.timer is not None:
+            waiting.timer.cancel()
+        if waiting.requests:
+            first = waiting.requests[0]
+            waiting.timer = self._loop.call_at(first.again_at, self._wake, first.held)
+
+    # -- running
+
+    def release(self, held: Held) -> None:
+        """Give up the permit of a task, if it has one."""
+        if (ended := self._ended.pop(held, None)) is not None:
+            ended.set()
+
+    async def close(self) -> None:
+        """Drop all requests, and release all permits except those of threads that run on."""
+        for held in list(self._requests):
+            self.forget(held)
+        over = {held: keeper for held, keeper in self._keepers.items() if not held.is_abandoned}
+        for held in over:
+            self.release(held)
+        if over:
+            await asyncio.wait(over.values(), timeout=ANSWER_S)
+
+    async def _keep(self, held: Held, permit: Permit, since: float, ended: anyio.Event) -> None:
+        """Renew a permit until its task has ended, then release it. `since`: when it was asked for."""
+        sure_s, is_lost = permit.lease_s * STOP_AFTER, False
+
+        def lose() -> None:
+            nonlocal is_lost
+            if not is_lost and not ended.is_set():
+                is_lost, runs_on = True, held.definition.mode == "thread" and held.started is not None
+                self._emit(PermitLost(**event_fields(held, self._config.worker, self._config.now()), runs_on=runs_on))
+                if not runs_on:  # a thread that is delivered again would run beside itself
+                    self._stop(held)
+
+        expiry = self._loop.call_at(since + sure_s, lose)
+        try:
+            while not await _is_set_within(permit.lease_s * RENEW_AFTER, ended):
+                asked = self._loop.time()
+                with suppress(CoordError):
+                    is_held = await _within(ANSWER_S, self._coord.limits.renew(permit))
+                    expiry.cancel()
+                    expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
+            run_s = self._loop.time() - since if held.started else 0.0
+            with suppress(CoordError):  # then the lease ends by itself
+                await _within(ANSWER_S, self._coord.limits.release(permit, run_s))
+        finally:
+            expiry.cancel()
+            del self._keepers[held]
+
+
+async def _within(seconds: float, call: Awaitable[T]) -> T:
+    with anyio.move_on_after(seconds):
+        return await call
+    raise CoordUnavailable(f"the store did not answer within {seconds:g} s")
+
+
+async def _is_set_within(seconds: float, event: anyio.Event) -> bool:
+    with anyio.move_on_after(seconds):
+        await event.wait()
+    return event.is_set()

@@ -1,0 +1,40 @@
+"""Steps on workers in processes of their own."""
+
+import pytest
+
+from tests.integration.fog import Fog, until
+from tests.integration.test_service import Application, fog
+
+__all__ = ["fog"]
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.also_up]
+
+TASK = """
+
+import os
+from pathlib import Path
+
+import anyio
+
+from fogactors import Context
+
+
+@service.task
+async def relay(ctx: Context = Context()) -> list[int]:
+    first = await ctx.step("first", os.getpid)
+    if first == os.getpid():
+        Path("halfway").touch()
+        await anyio.sleep_forever()
+    return [first, await ctx.step("second", os.getpid)]
+"""
+
+
+async def test_another_worker_continues_behind_the_steps_of_a_killed_one(fog: Fog):
+    app = Application(fog, TASK)
+    code, first = app.load(), await app.worker()
+    async with code.service:
+        handle = await code.relay.submit()
+        await until((fog.folder / "halfway").exists, "the first step")
+        first.kill9()
+        second = await app.worker()
+        assert await handle.result(timeout=30) == [first.process.pid, second.process.pid]

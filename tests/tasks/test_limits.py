@@ -1,0 +1,288 @@
+"""`at_once`, `rate` and `per`, in the test kit."""
+
+import threading
+import time
+from dataclasses import dataclass
+from itertools import pairwise
+
+import anyio
+import pytest
+
+from fogactors import Service
+from fogactors.coord.limits import Permit, Wait
+from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
+from fogactors.tasks.events import (
+    DuplicateResult,
+    LimitsUnavailable,
+    PermitLost,
+    TaskIsolated,
+    TaskStarted,
+    ThreadAbandoned,
+)
+from fogactors.tasks.executor import limiter
+from fogactors.tasks.requests import Pause
+from fogactors.tasks.retry import step_for
+from fogactors.testing import eventually
+from fogactors.wire.topology import RETRY_STEPS_S
+from tests.integration.fog import until
+from tests.tasks.harness import message, publish, settled
+
+pytestmark = pytest.mark.asyncio
+
+
+@dataclass
+class Order:
+    customer: str
+
+
+class Shop:
+    """A service whose task `work` has a limit, and runs until `go` is set."""
+
+    def __init__(self, **limit):
+        self.service = Service("shop")
+        self.started, self.running, self.most, self.go = [], 0, 0, anyio.Event()
+
+        @self.service.task(**limit)
+        async def work(number: int, order: Order | None = None) -> None:
+            self.started.append(number)
+            self.running += 1
+            self.most = max(self.most, self.running)
+            try:
+                await self.go.wait()
+            finally:
+                self.running -= 1
+
+        @self.service.task
+        async def plain() -> None: ...
+
+        self.work, self.plain = work, plain
+
+    def testing(self, **options):
+        return self.service.testing(**{"serve": ("light",), "drain_s": 0.1, **options})
+
+    async def submit(self, count):
+        return [await self.work.submit(number) for number in range(count)]
+
+    async def finish(self, handles):
+        self.go.set()
+        for handle in handles:
+            await handle.result(timeout=30)
+
+
+async def wait_limited(handle):
+    async def is_limited():
+        return (await handle.status()).note == "its limit is reached"
+
+    await until(is_limited, "a task that waits for its permit")
+
+
+async def test_executors_share_the_limit_and_use_all_of_it():
+    shop = Shop(at_once=3)
+    async with shop.testing(serve=("light", "heavy")) as fog:
+        handles = [await shop.work.options(tier=tier).submit(0) for tier in ("light", "heavy") * 10]
+        await eventually(lambda: shop.running == 3, "three runs")
+        await shop.finish(handles)
+        await settled(fog)
+    assert (shop.most, len(shop.started)) == (3, 20)
+
+
+async def test_short_tasks_start_in_order_without_waiting_for_a_delay_or_a_poll(monkeypatch):
+    monkeypatch.setattr(limiter, "POLL_S", 3600)
+    shop = Shop(at_once=1)
+    async with shop.testing(skip_delays=False):
+        with anyio.fail_after(30):
+            await shop.finish(await shop.submit(200))
+    assert shop.started == list(range(200))
+
+
+async def test_waiting_tasks_block_neither_other_tasks_nor_other_keys():
+    shop = Shop(at_once=1, per="order.customer")
+    async with shop.testing():
+        await shop.service.submit_many(shop.work.call(0, Order("ann")) for _ in range(1200))
+        for number, customer in enumerate(("bob", "eve"), 1):
+            await shop.work.submit(number, Order(customer))
+        await (await shop.plain.submit()).result(timeout=30)
+        await eventually(lambda: sorted(shop.started) == [0, 1, 2], "one run for each customer")
+
+
+@pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
+async def test_a_backlog_rests_in_long_delays_and_returns_before_its_turn(at_once, interval_s, run_s):
+    permit = Permit("", "", "", "", at_once, interval_s, 15.0)
+    spare = [limiter.delay_for(permit, Wait(position, 0, 0, run_s, 0, 0)) for position in range(10_000)]
+    assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
+    assert 1 <= sum(each < 1 for each in spare) <= 100
+    assert sum(1 / step_for(each, RETRY_STEPS_S) for each in spare if each >= 1) < 250  # deliveries a second
+
+
+@pytest.mark.parametrize(("rate", "interval_s"), [("1/s", 1), ("2/min", 30), ("3/15min", 300), ("0.5/h", 7200)])
+async def test_a_rate_spaces_starts_in_virtual_time(rate, interval_s):
+    shop = Shop(rate=rate)
+    shop.go.set()
+    async with shop.testing() as fog:
+        await shop.finish(await shop.service.submit_many(shop.work.call(number) for number in range(12)))
+        starts = [event.at.timestamp() for event in fog.recorder.of(TaskStarted)]
+    assert shop.started == list(range(12))
+    assert starts[-1] - starts[0] == pytest.approx(11 * interval_s, abs=5)
+    assert min(b - a for a, b in pairwise(starts)) > interval_s - 5
+
+
+async def test_waiting_counts_no_attempt_and_a_failed_attempt_frees_its_permit():
+    shop = Shop(at_once=1, retry=1)
+    async with shop.testing(limit_lease_s=3600) as fog:
+        fog.fail_next(shop.work, OSError)
+        handles = await shop.submit(4)
+        await shop.finish(handles)
+        assert [(await handle.outcome(1)).attempts for handle in handles] == [2, 1, 1, 1]
+
+
+async def test_a_cancelled_task_leaves_the_waiting_list(monkeypatch):
+    monkeypatch.setattr("fogactors.coord.limits.PASS_AFTER_S", 3600)
+    shop = Shop(at_once=1)
+    async with shop.testing():
+        first, second, third = await shop.submit(3)
+        await wait_limited(second)
+        await second.cancel()
+        await shop.finish([first, third])
+    assert shop.started == [0, 2]
+
+
+async def test_a_waiting_task_starts_without_a_notice(monkeypatch):
+    monkeypatch.setattr(limiter, "POLL_S", 0.05)
+    shop = Shop(at_once=1)
+    async with shop.testing(limit_lease_s=3600) as fog:
+        fog.store.drop_notices = True
+        handles = await shop.submit(3)
+        await wait_limited(handles[2])
+        await shop.finish(handles)
+
+
+async def test_a_pause_hands_back_waiting_tasks():
+    shop = Shop(at_once=1)
+    async with shop.testing() as fog:
+        await wait_limited((await shop.submit(3))[2])
+        await fog.executor().ask(Pause())
+        shop.go.set()
+        await eventually(lambda: fog.ready("tasks.normal") == 2, "both tasks in their queue")
+        assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
+
+
+async def test_crashes_of_its_worker_do_not_add_up_for_a_waiting_task():
+    shop = Shop(at_once=1)
+    async with shop.testing(serve=("light", "heavy"), help_after_s=3600) as fog:
+        await shop.work.options(tier="heavy").submit(0)
+        await fog.recorder.wait_for(TaskStarted)
+        handle = await shop.work.submit(1)
+        for _ in range(5):
+            await wait_limited(handle)
+            fog.kill("tier-executor-light")
+        await shop.finish([handle])
+        assert not fog.recorder.of(TaskIsolated)
+
+
+async def test_a_limited_task_that_crashes_its_worker_runs_alone_and_is_given_up():
+    shop = Shop(at_once=1)
+    async with shop.testing() as fog:
+        handle = await shop.work.submit(0)
+        for runs in range(1, 5):
+            await eventually(lambda runs=runs: len(shop.started) == runs, "the next run")
+            fog.kill("tier-executor-light")
+        assert (await handle.outcome(30)).state == "worker_lost"
+        assert len(fog.recorder.of(TaskIsolated)) == 2
+
+
+async def test_two_copies_that_wait_side_by_side_count_no_crash_and_run_once():
+    shop = Shop(at_once=1, rate="1/h")
+    async with shop.testing() as fog:
+        await shop.finish(await shop.submit(1))
+        for body in [message(shop.work, b'{"number": 1}', hops=1)] * 2:
+            await publish(fog, body)
+        assert (await shop.service.handle("foreign-1").outcome(30)).attempts == 1
+        await fog.recorder.wait_for(DuplicateResult)
+    assert shop.started == [0, 1]
+
+
+async def test_without_the_store_limited_tasks_wait_and_others_run(monkeypatch):
+    monkeypatch.setattr(limiter, "POLL_S", 0.05)
+    shop = Shop(at_once=5)
+    async with shop.testing() as fog:
+        fog.store.away = True
+        handles = await shop.submit(20)
+        await shop.plain.submit()
+        await fog.recorder.wait_for(TaskStarted, name=shop.plain.name)
+        assert not shop.started
+        fog.store.away = False
+        await shop.finish(handles)
+        assert len(fog.recorder.of(LimitsUnavailable)) == 1
+
+
+async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again(monkeypatch):
+    monkeypatch.setattr(limiter, "POLL_S", 0.05)
+    shop = Shop(at_once=1)
+    async with shop.testing(limit_lease_s=1.0) as fog:
+        handles = await shop.submit(1)
+        await fog.recorder.wait_for(TaskStarted)
+        fog.store.away = True
+        await fog.recorder.wait_for(PermitLost, runs_on=False)
+        await eventually(lambda: not shop.running, "the end of the run")
+        fog.store.away = False
+        await shop.finish(handles)
+    assert shop.started == [0, 0]
+
+
+async def test_a_task_that_always_loses_its_permit_is_given_up():
+    shop = Service("shop")
+
+    @shop.task(at_once=1)
+    async def block() -> None:
+        time.sleep(0.1)  # noqa: ASYNC251
+        await anyio.sleep_forever()
+
+    async with shop.testing(limit_lease_s=0.1):
+        with pytest.raises(WorkerLost):
+            await (await block.submit()).result(timeout=30)
+
+
+@pytest.mark.parametrize("cause", ["time limit", "lost connection"])
+async def test_an_abandoned_thread_keeps_its_permit_until_it_ends(cause):
+    shop, go, runs = Service("shop"), threading.Event(), []
+
+    @shop.task(at_once=1)
+    def hang() -> None:
+        runs.append(go.is_set())
+        go.wait(30)
+
+    async with shop.testing(limit_lease_s=1.0, serve=("light",)) as fog:
+        await hang.options(time_limit=0.5 if cause == "time limit" else None).submit()
+        await eventually(lambda: bool(runs), "the first run")
+        if cause == "lost connection":
+            fog.cut("tier-executor-light")
+        await fog.recorder.wait_for(ThreadAbandoned)
+        second = await hang.submit()
+        await anyio.sleep(1.5)  # longer than the lease
+        go.set()
+        await second.result(timeout=30)
+    assert runs.count(False) == 1
+
+
+async def test_a_missing_field_is_refused_at_the_submit_and_by_the_worker():
+    shop = Shop(at_once=1, per="order.customer")
+    async with shop.testing() as fog:
+        with pytest.raises(TaskArgumentError, match=r"per='order\.customer': the argument has no field 'customer'"):
+            await shop.work.submit(1)
+        await publish(fog, message(shop.work, b'{"number": 1}'))
+        assert (await shop.service.handle("foreign-1").outcome(10)).state == "failed"
+        await settled(fog)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        *(({"at_once": each}, "at_once must be a whole number of at least 1") for each in (0, 1.5, True, "3")),
+        *(({"rate": each}, "rate must be .* as in '10/s'") for each in (10, "", "0/s", "1/0s", "-1/s", "10/week")),
+        ({"per": "order"}, "per needs a limit"),
+        *(({"at_once": 1, "per": each}, r"per must name a parameter \(number, order\)") for each in ("x", "order.", 1)),
+    ],
+)
+async def test_a_bad_option_is_refused_in_one_line(options, text):
+    with pytest.raises(TaskDefinitionError, match=rf"^task \S+work: {text}.*$"):
+        Shop(**options)

@@ -1,0 +1,183 @@
+"""`ctx.step`, in the test kit."""
+
+import threading
+import time
+from dataclasses import dataclass
+from typing import Any
+
+import anyio
+import pytest
+
+from fogactors import Context, Service
+from fogactors.errors import TaskFailed
+from fogactors.tasks import steps
+from fogactors.tasks.events import TaskDeadLettered, TaskEnded
+from fogactors.testing import eventually
+from tests.tasks.harness import message, publish
+
+pytestmark = pytest.mark.asyncio
+
+shop = Service("shop")
+charged: list[int] = []
+
+
+@pytest.fixture(autouse=True)
+def no_charges():
+    charged.clear()
+
+
+@dataclass
+class Receipt:
+    cents: int
+
+
+def charge(cents: int) -> Receipt:
+    charged.append(cents)
+    return Receipt(cents)
+
+
+def mistyped() -> int:
+    return "seven"  # pyright: ignore[reportReturnType]
+
+
+@shop.task(retry=2)
+async def pay(good_attempt: int, ctx: Context = Context()) -> int:
+    receipt = await ctx.step("charge", charge, cents=7)
+    await ctx.step("without a result", charged.append, 0)
+    assert ctx.attempt >= good_attempt
+    return receipt.cents
+
+
+@shop.task(retry=2)
+def pay_blocking(good_attempt: int, ctx: Context = Context()) -> int:
+    receipt = ctx.blocking_step("charge", charge, cents=7)
+    ctx.blocking_step("without a result", charged.append, 0)
+    assert ctx.attempt >= good_attempt
+    return receipt.cents
+
+
+@shop.task(process=True)
+def in_process(ctx: Context = Context()) -> None:
+    ctx.blocking_step("now", time.time)
+
+
+async def outcome_of(body):
+    """Run `await body(ctx, fog)` as a task with two attempts."""
+    service = Service("other")
+
+    @service.task(retry=1)
+    async def task(ctx: Context = Context()) -> Any:
+        return await body(ctx, fog)
+
+    async with service.testing() as fog:
+        return await (await task.submit()).outcome(10)
+
+
+@pytest.mark.parametrize("task", [pay, pay_blocking])
+async def test_a_retry_continues_behind_finished_steps(task):
+    async with shop.testing():
+        assert await (await task.submit(3)).result(timeout=10) == 7
+    assert charged == [7, 0]
+
+
+async def test_a_replay_continues_behind_finished_steps():
+    async with shop.testing() as fog:
+        await publish(fog, message(pay, b'{"good_attempt": 9}'))
+        await fog.recorder.wait_for(TaskDeadLettered)
+        await publish(fog, message(pay, b'{"good_attempt": 1}', generation=1, hops=1))
+        await fog.recorder.wait_for(TaskEnded, state="succeeded")
+    assert charged == [7, 0]
+
+
+async def test_a_direct_call_runs_every_step():
+    assert [await pay(1), await pay(1), pay_blocking(1)] == [7] * 3
+    assert charged == [7, 0] * 3
+
+
+async def test_steps_expire_with_the_result_only_after_a_success():
+    async with shop.testing() as fog:
+        handles = [await pay.submit(good_attempt) for good_attempt in (1, 2, 9)]
+        for handle in handles:
+            await handle.outcome(10)
+        kept = [handles[2].id]
+        await eventually(lambda: [id_ for id_, _, s in fog.store.entries("steps") if s > 900] == kept, "the expiry")
+
+
+async def test_a_failed_step_can_be_tried_again():
+    async def body(ctx, _):
+        with pytest.raises(ZeroDivisionError):
+            await ctx.step("a", divmod, 1, 0)
+        assert await ctx.step("a", divmod, 1, 1) == [1, 0]  # without an annotation it is plain JSON
+
+    assert (await outcome_of(body)).state == "succeeded"
+
+
+async def test_a_step_waits_for_the_store_and_does_not_run_again():
+    async def body(ctx, fog):
+        async def recover() -> None:
+            await anyio.sleep(0.1)
+            fog.store.away = False
+
+        async def work() -> None:
+            charge(7)
+            fog.store.away = True
+            group.start_soon(recover)
+
+        async with anyio.create_task_group() as group:
+            await ctx.step("a", work)
+
+    assert (await outcome_of(body)).state == "succeeded"
+    assert charged == [7]
+
+
+async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails(monkeypatch):
+    monkeypatch.setattr(steps, "PATIENCE_S", 0.05)
+    async with shop.testing() as fog:
+        fog.store.away = True
+        await pay.submit(1)
+        assert "step 'charge': the store was unavailable" in (await fog.recorder.wait_for(TaskDeadLettered)).error
+        fog.store.away = False
+    assert not charged
+
+
+async def test_a_thread_stores_its_step_after_its_time_limit():
+    service, go = Service("other"), threading.Event()
+
+    @service.task(time_limit=0.5)
+    def slow(ctx: Context = Context()) -> None:
+        ctx.blocking_step("a", go.wait, 30)
+
+    async with service.testing() as fog:
+        assert (await (await slow.submit()).outcome(10)).state == "failed"
+        go.set()
+        await eventually(lambda: bool(fog.store.entries("steps")), "the stored step")
+
+
+async def test_a_worker_process_has_no_steps():
+    async with shop.testing():
+        with pytest.raises(TaskFailed, match="without process=True"):
+            await (await in_process.submit()).result(timeout=30)
+
+
+async def twice(ctx, _):
+    for cents in (1, 2):
+        await ctx.step("a", charge, cents)
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        (twice, "step 'a': this task has a step of that name already"),
+        (lambda ctx, _: ctx.step("", time.time), "a step's name must be text"),
+        (lambda ctx, _: ctx.step("a", charge(1)), "step 'a': pass the function and its arguments"),
+        (lambda ctx, _: ctx.blocking_step("a", time.time), "use `await ctx.step(...)`"),
+        (lambda ctx, _: ctx.step("a", lambda: ctx), "step 'a' ran, but its result cannot be stored"),
+        (lambda ctx, _: ctx.step("a", lambda: "x" * 70_000), "more than 65536"),
+        (lambda ctx, _: ctx.step("a", mistyped), "not what its annotation says"),
+    ],
+)
+async def test_a_mistake_fails_the_task_in_one_line_without_a_retry(body, text):
+    result = await outcome_of(body)
+    assert result.error is not None
+    assert text in result.error.message
+    assert (result.attempts, result.error.message.count("\n")) == (1, 0)
