@@ -1,4 +1,4 @@
-"""The file in which `fogactors up` keeps what must survive its end: messages, results and claims.
+"""The file in which `fogactors up` keeps what must survive its end: messages, results, claims and history.
 
 SQLite in WAL mode, written by one thread. All changes of one turn of the event loop are one transaction, and those that
 come while it writes are the next one, so many messages cost hardly more than one (a group commit). After a crash the
@@ -60,6 +60,8 @@ CREATE TABLE entries (
 ) WITHOUT ROWID;
 COMMIT;
 """
+_HISTORY: Final = "CREATE TABLE IF NOT EXISTS history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL)"
+"""A table of its own, because large values would slow down `entries`. Older versions ignore it."""
 _MESSAGE: Final = (
     "SELECT id, queue, seq, expires, record, priority, returns FROM messages LEFT JOIN delivered USING (id)"
 )
@@ -93,6 +95,7 @@ class _Changes:
     removed: list[int] = field(default_factory=list[int])
     emptied: list[tuple[str, int]] = field(default_factory=list[Any])
     entries: dict[tuple[str, str], tuple[float | None, bytes] | None] = field(default_factory=dict[Any, Any])
+    chunks: dict[int, bytes | None] = field(default_factory=dict[int, Any])
 
 
 @dataclass(slots=True)
@@ -116,8 +119,9 @@ class Journal:
         trouble: why the last transaction failed; empty if it did not. It is repeated until it works.
     """
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._connection = connection
+        self._path = path
         self._loop = asyncio.get_running_loop()
         self._changes: _Changes | None = None
         self._last: asyncio.Future[str] = self._loop.create_future()
@@ -146,7 +150,7 @@ class Journal:
         path = folder / NAME
         with closing(_lock(folder)):
             connection, set_aside = await anyio.to_thread.run_sync(_open, path, sync)
-            journal = cls(connection)
+            journal = cls(connection, path)
             journal.set_aside = set_aside
             await anyio.to_thread.run_sync(journal._read)
             thread = threading.Thread(target=journal._work, name="fogactors journal", daemon=True)
@@ -243,6 +247,28 @@ class Journal:
         rows = (self._connection.execute(f"{_MESSAGE} WHERE id = ?", (id_,)).fetchone() for id_ in ids)
         return [SavedMessage(*row) for row in rows]
 
+    # -- the history of tasks, which is only here
+
+    def put_chunk(self, position: int, chunk: bytes | None) -> None:
+        """Save a chunk of the history; `None` deletes it."""
+        self._now().chunks[position] = chunk
+
+    def chunk_sizes(self) -> list[tuple[int, int]]:
+        """Return the position and the bytes of each chunk, while the program starts."""
+        return self._connection.execute("SELECT position, length(chunk) FROM history ORDER BY position").fetchall()
+
+    async def read_chunks(self, after: int, count: int) -> list[tuple[int, bytes]]:
+        """Return the next chunks behind a position, with their positions."""
+
+        def read() -> list[tuple[int, bytes]]:
+            # A connection of its own, so that no commit waits for a reader.
+            with closing(sqlite3.connect(self._path)) as reader:
+                query = "SELECT position, chunk FROM history WHERE position > ? ORDER BY position LIMIT ?"
+                return reader.execute(query, (after, count)).fetchall()
+
+        await self.saved()
+        return await anyio.to_thread.run_sync(read)
+
     # -- the thread
 
     def _work(self) -> None:
@@ -335,6 +361,11 @@ class Journal:
             run("INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?)", kept)
             dropped = [key for key, entry in entries.items() if entry is None]
             run("DELETE FROM entries WHERE kind = ? AND key = ?", dropped)
+            for position, chunk in (each for changes in all_changes for each in changes.chunks.items()):
+                if chunk is None:
+                    self._connection.execute("DELETE FROM history WHERE position = ?", (position,))
+                else:
+                    self._connection.execute("INSERT OR REPLACE INTO history VALUES (?, ?)", (position, chunk))
 
     def _tell(self, all_changes: list[_Changes], error: str) -> None:
         def tell() -> None:
@@ -426,6 +457,7 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
             connection.executescript(_SCHEMA)
         elif version == 1:
             _add_priorities(connection)
+        connection.execute(_HISTORY)
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(f"PRAGMA synchronous = {sync}")
         broken = connection.execute("PRAGMA quick_check(1)").fetchone()[0]

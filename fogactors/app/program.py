@@ -103,8 +103,10 @@ class Program:
             ConfigError: Also for a task whose time limit is too long.
             StartFailed, RestartIntensityExceeded: And what `Remote.open` raises.
         """
-        if settings.bus.is_embedded and not is_reached:  # there is no other executor that could know a name
-            settings = replace(settings, tasks=replace(settings.tasks, unknown_for_s=0.0))
+        if settings.bus.is_embedded and not is_reached:
+            # There is no other executor that could know a name, and no console that could read a history.
+            tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, keep_s=0.0)
+            settings = replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
@@ -200,6 +202,7 @@ class Program:
                 max_time_limit_s=settings.max_time_limit_s,
                 idempotency_ttl_s=self.settings.coord.idempotency_ttl_s,
                 result_ttl_s=self.settings.coord.result_ttl_s,
+                history=self.settings.history.keep_s > 0,
             ) as submitter:
                 yield submitter
         finally:
@@ -279,6 +282,7 @@ def role_context(
             loop_dead_s=beat.loop_dead_s,
         ),
         dlq=_dlq_config(settings),
+        history=settings.history,
         metrics=MetricsConfig(host=metrics.host, port=metrics.port, interval_s=metrics.interval_s),
         serve_metrics=serve,
         intensity=Intensity(supervision.intensity, supervision.period_s),
@@ -325,6 +329,7 @@ def executor_configs(
             routes=service,
             topology=service and service.topology,
             feed=service is None and executor.feed == "each",
+            history=settings.history.keep_s > 0,
         )
 
     return make

@@ -579,6 +579,7 @@ class Service:
                 result_ttl_s=settings.coord.result_ttl_s,
                 routes=routes,
                 scope=self.name,
+                history=settings.history.keep_s > 0 and not is_alone,
                 max_body=bus.max_body_bytes,
             )
             await stack.enter_async_context(submitter)

@@ -34,6 +34,7 @@ from fogactors.coord.steps import STEP_TTL_S
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
 from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
+from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.limits import LEASE_S
 from fogactors.tasks.replay import DlqPolicy
@@ -329,6 +330,7 @@ class Settings:
     heartbeat: HeartbeatSettings = HeartbeatSettings()
     probe: ProbeSettings = ProbeSettings()
     metrics: MetricsSettings = MetricsSettings()
+    history: HistoryConfig = field(default_factory=HistoryConfig)
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
     dlq: DlqSettings = DlqSettings()
     events: EventsSettings = EventsSettings()

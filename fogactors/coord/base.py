@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, Protocol, runtime_checkable
 
 from fogactors.coord.clock import Clock
+from fogactors.coord.history import History
 from fogactors.coord.letters import LetterIndex
 from fogactors.coord.limits import Limits
 from fogactors.coord.schedules import ScheduleStore
@@ -234,6 +235,11 @@ class Coord(Protocol):
     @property
     def steps(self) -> Steps:
         """The results of `ctx.step`."""
+        ...
+
+    @property
+    def history(self) -> History:
+        """The history of the tasks."""
         ...
 
     # -- notices: published at most once, and never repeated

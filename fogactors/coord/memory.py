@@ -38,6 +38,7 @@ from fogactors.coord.base import (
     done_channel,
 )
 from fogactors.coord.clock import Clock
+from fogactors.coord.history import HistoryLog, MemoryHistory
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
 from fogactors.coord.limits import LimitState, MemoryLimits
 from fogactors.coord.schedules import MemorySchedules, ScheduleTable
@@ -148,6 +149,7 @@ class MemoryStore:
         self.skipped_s: Callable[[], float] = lambda: 0.0
         self.skip: Callable[[float], bool] = lambda _: False
         self._epoch = time.time() - clock()
+        self._history = HistoryLog()
         self._results: _Expiring[bytes] = _Expiring(clock)
         """Encoded, which takes a third of the memory."""
         self._cancelled: _Expiring[tuple[str, int]] = _Expiring(clock)
@@ -191,6 +193,7 @@ class MemoryStore:
         restore("claim", self._claims, Claim)
         restore("attempt", self._attempts, tuple[AttemptStart, set[str]])
         self.schedules.keep(journal)
+        self._history.keep(journal)
         self._journal = journal
 
     async def saved(self) -> None:
@@ -301,6 +304,7 @@ class MemoryCoord:
         self.schedules = MemorySchedules(store.schedules, self._reach, store.saved)
         self.limits = MemoryLimits(store, self._reach)
         self.steps = MemorySteps(store, self._reach)
+        self.history = MemoryHistory(store._history, self._reach)
 
     async def _reach(self, *, storing: bool = False) -> MemoryStore:
         await checkpoint()

@@ -15,6 +15,7 @@
 | `fog:schedule:*` | | the schedules, see `schedules.py` |
 | `fog:limit:*` | | the limits of tasks, see `limits.py` |
 | `fog:steps:<task id>` | hash | the results of its steps by name |
+| `fog:history:*` | | the history of the tasks, see `history.py` |
 
 Redis must not evict keys (`maxmemory-policy noeviction`).
 """
@@ -57,6 +58,7 @@ from fogactors.coord.base import (
     done_channel,
 )
 from fogactors.coord.clock import Clock
+from fogactors.coord.history import RedisHistory
 from fogactors.coord.letters import LetterIndex
 from fogactors.coord.limits import RedisLimits
 from fogactors.coord.redis_letters import RedisLetters
@@ -117,6 +119,7 @@ class RedisCoord:
         self.schedules = RedisSchedules(self._run)
         self.limits = RedisLimits(self._run)
         self.steps = RedisSteps(self._run)
+        self.history = RedisHistory(self._run)
         self._clock = _CLOCKS.setdefault(url, Clock())
 
     async def open(self, timeout: float = 10.0) -> None:

@@ -45,6 +45,7 @@ _METHODS: Final = (
     "expire_members",
 )
 _PARTS: Final = {
+    "history": ("append", "limit", "read"),
     "letters": ("position", "mark", "get", "sweep"),
     "schedules": ("get", "swap", "upcoming", "ids"),
     "limits": ("acquire", "renew", "release"),

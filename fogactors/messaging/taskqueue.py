@@ -33,6 +33,7 @@ from msgspec import Raw
 from fogactors.bus.base import MAX_BODY
 from fogactors.calls import BAD_VALUE, Function, reason, to_json
 from fogactors.coord.base import RESULT_TTL_S, Coord
+from fogactors.coord.memory import MemoryCoord
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.errors import (
@@ -213,6 +214,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         who = f"{self.source}-{self.name}"
         self._coord: Coord = make_store(self.store, who) or Storeless(self.name)
         stack.push_async_callback(close_store, self._coord)
+        self._has_history = not isinstance(self._coord, MemoryCoord)  # no console can read a store in this process
         opened = Session.open(self.url, who, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events)
         session = await stack.enter_async_context(opened)
         await self._prepare(session)
@@ -226,6 +228,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             result_ttl_s=self.result_ttl_s,
             routes=self._routes,
             scope=self.name,
+            history=self._has_history,
             max_body=self.max_body,
         )
         self._submitter = await stack.enter_async_context(submitter)
@@ -422,6 +425,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             routes=self._routes,
             topology=self._topology,
             feed=False,
+            history=self._has_history,
         )
         worker = work.executor(WORKER, session.bus, self._coord, self._handlers, config, concurrency)
         control = work.listener(session.bus, self.source, f"task-queue-{self.name}", session.ref(WORKER))

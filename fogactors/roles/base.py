@@ -18,6 +18,7 @@ from fogactors.roles.reports import MetricsConfig, MetricsServer, Reports
 from fogactors.tasks import control
 from fogactors.tasks.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.replay import DlqConfig
@@ -49,6 +50,7 @@ class RoleContext:
     Attributes:
         service: The service whose tasks the executors run; empty: those of the tiers' own queues.
         make_bus: Returns a connection of its own for each tree, so that no tree can disturb another's.
+        history: The limits that the reaper sets for the history of tasks; None: it sets none.
         serve_metrics: Starts the metrics server. Injected, because only `observe` knows Prometheus.
         reconnect: The pace at which lost connections are opened again; `backoff` is that of all other restarts.
         memory: The memory of this process, shared by the executors of all its tiers.
@@ -73,6 +75,7 @@ class RoleContext:
     executor: Callable[[str], ExecutorConfig]
     heartbeat: HeartbeatConfig = HeartbeatConfig()
     dlq: DlqConfig = field(default_factory=DlqConfig)
+    history: HistoryConfig | None = None
     metrics: MetricsConfig | None = None
     serve_metrics: Callable[[Reports], MetricsServer] | None = None
     intensity: Intensity = field(default_factory=Intensity)

@@ -17,12 +17,14 @@ Every letter is published to the stream `dlq.parked`, and only then acked. In be
 | publish its fate to the stream | as above |
 | ack | |
 
-The reaper also records the results that were published to `results.pending` while the store was unavailable.
+The reaper also records the results that were published to `results.pending` while the store was unavailable, and
+sets the limits of the history of tasks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -34,9 +36,9 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.calls import brief
 from fogactors.coord.base import Recorded
-from fogactors.core import ChildSpec, SupervisorSpec
+from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
 from fogactors.errors import BusError, CoordError, CoordUnavailable, FogError, WireError
-from fogactors.messages import DeadLetter, DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq_indexer import DLQIndexer
 from fogactors.tasks.deadletter import (
@@ -51,6 +53,7 @@ from fogactors.tasks.deadletter import (
 )
 from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult, TaskDeadLettered
 from fogactors.tasks.executor.settle import announce
+from fogactors.tasks.history import HistoryConfig, HistoryWriter
 from fogactors.tasks.replay import Replay, replay_of
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import DLQ, DLX, PARKED, RESULTS, RESULTS_PENDING
@@ -62,6 +65,8 @@ results of a busy minute would take several minutes."""
 LATER_S: Final = 1.0
 """Seconds before an unavailable store is asked again, or a step is repeated that the broker refused."""
 COORD_TIMEOUT_S: Final = 1.0
+LIMIT_EVERY_S: Final = 60.0
+"""The limits of the history are set again and again: the store may have lost them, and old records expire."""
 UNTOLD: Final = "result.untold"
 """The type of a result in `results.pending` that nobody was told of; an executor announces its own before it publishes
 them there. `reply_to` is the task's."""
@@ -87,8 +92,9 @@ class _Held:
 class DLQReaper(ConsumerActor):
     """Handles one letter at a time: dead letters are rare, and so their order is kept."""
 
-    def __init__(self, context: RoleContext, bus: Bus) -> None:
+    def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
         super().__init__(bus)
+        self._history = history
         self._coord = context.coord
         self._worker = f"{context.node}/dlq-reaper"
         config = context.executor(context.tiers.lightest.name)
@@ -128,6 +134,9 @@ class DLQReaper(ConsumerActor):
             if result is not None and not await self._end(result, reply_to_of(delivery)):
                 return False
             held.ended = True
+            if result is not None and self._history is not None:
+                task = decode(delivery.body, Task, delivery.content_type)
+                self._history.add(task, letter.origin, result.state, result.finished, error=result.error)
         if not held.stored:
             if not await self._store_letter(letter):
                 return False
@@ -337,9 +346,35 @@ class DLQReaper(ConsumerActor):
         return True
 
 
+class HistoryKeeper(Actor[None]):
+    """The actor that sets the limits of the history, and writes the reaper's records to it."""
+
+    def __init__(self, context: RoleContext, config: HistoryConfig, writer: HistoryWriter) -> None:
+        self._coord = context.coord
+        self._config = config
+        self._writer = writer
+        self._limit_at = 0.0
+
+    async def on_start(self) -> None:
+        self.ctx.send_after(0.0, None)
+
+    async def handle(self, message: None) -> None:
+        with anyio.move_on_after(COORD_TIMEOUT_S), suppress(CoordError):
+            if self.ctx.now() >= self._limit_at:
+                await self._coord.history.limit(self._config.keep_s, self._config.max_mb << 20)
+                self._limit_at = self.ctx.now() + LIMIT_EVERY_S
+            await self._writer.write()
+        self.ctx.send_after(LATER_S, None)
+
+    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        await self._writer.close()
+
+
 def tree(context: RoleContext) -> SupervisorSpec:
     bus = context.make_bus("dlq-reaper")
     mailbox = max(context.mailbox, 4 * PREFETCH)
-    reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus), mailbox=mailbox)
+    config, writer = context.history, HistoryWriter(context.coord, f"{context.node}/dlq-reaper")
+    keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
+    reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer), mailbox=mailbox)
     indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))
-    return controlled(context, "dlq-reaper", bus, reaper, indexer)
+    return controlled(context, "dlq-reaper", bus, *keeper, reaper, indexer)

@@ -30,6 +30,7 @@ from fogactors.errors import (
 from fogactors.messages import Task, TaskResult
 from fogactors.tasks.conversation import causation_id, correlation_id
 from fogactors.tasks.handle import Handle
+from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
 from fogactors.tasks.place import waiting
 from fogactors.tasks.retry import step_for
@@ -74,6 +75,7 @@ class Submitter:
         routes: the queues of the tasks; by default those of the tiers.
         scope: separates the idempotency keys of submitters with different scopes.
         max_body: the largest size of a task in bytes, if it is less than the bus allows.
+        history: whether to write to the history that a task is queued.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class Submitter:
         routes: Routes | None = None,
         scope: str = "",
         max_body: int | None = None,
+        history: bool = False,
     ) -> None:
         self.id = secrets.token_hex(8)
         self._bus = bus
@@ -101,6 +104,7 @@ class Submitter:
         self._max_time_limit_s = max_time_limit_s
         self._now = now or coord.clock.now
         self._max_body = max_body
+        self._history = HistoryWriter(coord) if history else None
         self._keys = IdempotencyKeys(coord, self._publish, idempotency_ttl_s, scope)
         self._tracker = Tracker(bus, coord, result_ttl_s=result_ttl_s, now=self._now)
         self._number = itertools.count(1)
@@ -117,6 +121,8 @@ class Submitter:
         tasks.start_soon(self._listen, name=f"results of {self.id}")
         tasks.start_soon(self._read_clock, name=f"clock of {self.id}")
         tasks.start_soon(self._keys.confirm_late, name=f"idempotency keys of {self.id}")
+        if self._history is not None:
+            tasks.start_soon(self._history.run, name=f"history of {self.id}")
         return self
 
     async def __aexit__(
@@ -127,6 +133,8 @@ class Submitter:
             wait.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._tracker.close()
+        if self._history is not None:
+            await self._history.close()
         return await self._group.__aexit__(exc_type, exc, tb)
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -397,6 +405,8 @@ class Submitter:
                 text = f"task {task.name} has {size} bytes, more than {self._max_body}"
                 raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
             await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
+        if self._history is not None:
+            self._history.add(task, queue, "queued", task.created)
 
     async def _read_clock(self) -> None:
         """Read the store's clock regularly. Processes with roles do so at each heartbeat, but a client has none."""

@@ -84,7 +84,7 @@ class Grant:
         everything: whether it has all permissions in the virtual host.
         on_broker: whether it is a user of the broker.
         broker_tags: for the management API.
-        keys: patterns of keys in Redis. The prefix `%R~` allows only reading.
+        keys: patterns of keys in Redis. The prefix `%R~` allows only reading, `%W~` only writing.
         channels: patterns of channels in Redis.
         redis_admin: whether it may use administrative commands, such as to save and to list clients.
     """
@@ -109,6 +109,7 @@ _ENDS: Final = ("fog:result:*", "fog:attempt:*")
 _LETTERS: Final = ("fog:dlq:*",)
 _SCHEDULES: Final = "fog:schedule:*"
 _LIMITS: Final = "fog:limit:*"
+_HISTORY: Final = ("%W~fog:history:log", "fog:history:index:*", "%R~fog:history:limits")
 _DONE: Final = ("fog:done:*",)
 _CLUSTER_EVENTS: Final = "fog:cluster:events"
 _ALL: Final = ".*"
@@ -128,7 +129,7 @@ _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL),
     read=(REPLIES,),
     control=True,
-    keys=(*_ENDS, "fog:cancelled", "fog:once:*", *_LETTERS),
+    keys=(*_ENDS, "fog:cancelled", "fog:once:*", *_LETTERS, *_HISTORY),
     channels=_DONE,
 )
 
@@ -138,14 +139,14 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL),
         tasks=True,
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled", "fog:steps:*", _LIMITS),
+        keys=(*_BEATS, *_ENDS, "fog:cancelled", "fog:steps:*", _LIMITS, *_HISTORY),
         channels=(*_DONE, _LIMITS),
     ),
     "dlq-reaper": Grant(
         write=(RESULTS, REPLIES, METRICS, PARKED, DLX, TASKS, *_RETRY),
         read=(CONTROL, DLQ, PARKED, RESULTS_PENDING),
         control=True,
-        keys=(*_BEATS, *_ENDS, *_LETTERS),
+        keys=(*_BEATS, *_ENDS, *_LETTERS, *_HISTORY, "%W~fog:history:limits"),
         channels=_DONE,
     ),
     "metrics-sink": Grant(
@@ -181,7 +182,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         makes=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled", _SCHEDULES, "fog:steps:*", _LIMITS),
+        keys=(*_BEATS, *_ENDS, "fog:cancelled", _SCHEDULES, "fog:steps:*", _LIMITS, *_HISTORY),
         channels=(*_DONE, _LIMITS),
     ),
     "event-publisher": Grant(write=(EVENTS,)),

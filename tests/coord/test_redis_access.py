@@ -74,8 +74,14 @@ MAY = {
     "admin": SUBMITS | RUNS | BEATS | CLUSTER | NOTICES,
     "redis-admin": SUBMITS | RUNS | BEATS | CLUSTER | NOTICES,
 }
-for each in ("task-submitter", "task-worker", "operator", "admin", "redis-admin"):
-    MAY[each] = MAY[each] | {"swap_schedule"}
+WORKERS, READERS = ("tier-executor", "task-worker"), ("operator", "admin", "redis-admin")
+for operation, roles in {
+    "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
+    "history_limit": ("dlq-reaper", "admin", "redis-admin"),
+    "history_read": READERS,
+    "swap_schedule": (*READERS, "task-submitter", "task-worker"),
+}.items():
+    MAY |= {role: MAY[role] | {operation} for role in roles}
 
 
 def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
@@ -111,6 +117,9 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
         "release_permit": lambda: coord.limits.release(PERMIT, 0.0),
         "listen_limits": lambda: listen(PERMIT.channel),
         "put_step": lambda: coord.steps.put("me-1", "charge", "1", 60),
+        "history_append": lambda: coord.history.append(b"chunk"),
+        "history_limit": lambda: coord.history.limit(60, 1),
+        "history_read": lambda: coord.history.read(0),
         "position": coord.letters.position,
         "apply": lambda: coord.letters.apply(None, [LETTER], 0),
         "mark": lambda: coord.letters.mark(FATE),

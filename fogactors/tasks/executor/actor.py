@@ -50,6 +50,7 @@ from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_dela
 from fogactors.tasks.executor.store import Store
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
+from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.limits import Limit
 from fogactors.tasks.place import Place, current
@@ -117,6 +118,7 @@ class TierExecutor(Actor[Any]):
         self._counted_since = 0.0
         self._pace = 0.0
         self._start_timer: Timer | None = None
+        self._history = HistoryWriter(coord, config.worker) if config.history else None
         self._tasks: TaskGroup
         self._jobs: Jobs
         self._cancelled = Cancellations(coord, lambda: self._cancel(self._cancelled.__contains__))
@@ -162,6 +164,7 @@ class TierExecutor(Actor[Any]):
             publish_timeout_s=config.publish_timeout_s,
             retry_routing_key=routes.retry_routing_key,
             feed=config.feed,
+            history=self._history,
         )
         self._limiter = Limiter(self._coord, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
         self._watchdog = Watchdog(
@@ -184,6 +187,8 @@ class TierExecutor(Actor[Any]):
                 tasks.start_soon(self._begin)
                 tasks.start_soon(self._watchdog.run)
                 tasks.start_soon(self._limiter.listen)
+                if self._history is not None:
+                    tasks.start_soon(self._history.run)
                 tick_s = min(TICK_S, max(self._config.help_after_s, 0.05)) if self._intake.can_help else TICK_S
                 self.ctx.send_every(tick_s, _TICK)
                 await super().run()
@@ -206,6 +211,8 @@ class TierExecutor(Actor[Any]):
             async with anyio.create_task_group() as ends:
                 ends.start_soon(self._pool.close)
                 ends.start_soon(self._limiter.close)
+                if self._history is not None:
+                    ends.start_soon(self._history.close)
                 if exit.kind != "killed":  # a killed executor may hang in one of its tasks, so their starts count
                     with suppress(Exception):  # an error here must not keep the processes alive
                         await self._settler.release_starts()
@@ -248,6 +255,7 @@ class TierExecutor(Actor[Any]):
                 await self._start_or_stop_helping()
                 self._hand_back_overdue()
                 self._follow_pace()
+                self._settler.note_running(self._queue.running)
                 self._jobs.start(self._settler.store.check_recovery())
             case _:
                 pass

@@ -64,6 +64,8 @@ class ExecutorConfig:
     """Queues that this executor declares before it consumes."""
     feed: bool = True
     """Whether results are also published to `results.success` and `results.failed`."""
+    history: bool = False
+    """Whether attempts are written to the history."""
 
     @property
     def worker(self) -> str:

@@ -26,7 +26,7 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.calls import brief, error_info
 from fogactors.coord.base import UNCOUNTED, AttemptStart, Recorded
 from fogactors.errors import BusError, WorkerLost
-from fogactors.messages import DeadLetter, Task, TaskResult, TaskState
+from fogactors.messages import DeadLetter, ErrorInfo, Task, TaskResult, TaskState
 from fogactors.tasks.deadletter import DIED, of_task, publish_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -40,6 +40,7 @@ from fogactors.tasks.executor.attempt import Cancelled, Crashed, GaveUp, NotRun,
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.policy import Source
 from fogactors.tasks.executor.store import Store
+from fogactors.tasks.history import HistoryWriter, State
 from fogactors.tasks.retry import MAX_DELAY_S, step_for, told_traceback
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.codec import amend, encode
@@ -79,6 +80,7 @@ class Held(Struct, eq=False):
         looked_up: whether the store was asked about it, which registers the start of its attempt there.
         is_suspended: whether it runs, but has released its share to wait for another task.
         result: the result of its success, once it was offered to the store.
+        is_noted: whether the history says that it runs.
         is_settled: whether it was settled together with others.
         starts: the number that `Coord.begin` returned; `None` for a fresh delivery, or if the store did not answer.
     """
@@ -99,6 +101,7 @@ class Held(Struct, eq=False):
     looked_up: bool = False
     is_suspended: bool = False
     result: TaskResult | None = None
+    is_noted: bool = False
     is_settled: bool = False
     starts: int | None = None
     woken: float | None = None
@@ -146,6 +149,7 @@ class Settler:
         publish_timeout_s: seconds for one publish.
         retry_routing_key: returns the key with which a delayed message gets back to a queue.
         feed: whether results are also published to the feed.
+        history: gets a record of each attempt; `None`: there is no history.
     """
 
     def __init__(
@@ -159,6 +163,7 @@ class Settler:
         publish_timeout_s: float,
         retry_routing_key: Callable[[str], str] = due_queue,
         feed: bool = True,
+        history: HistoryWriter | None = None,
     ) -> None:
         self._bus = bus
         self.store = store
@@ -168,6 +173,7 @@ class Settler:
         self._publish_timeout_s = publish_timeout_s
         self._retry_routing_key = retry_routing_key
         self._feed = feed
+        self._history = history
         self._begun: dict[Held, AttemptStart] = {}
         """The starts in the store of the tasks that this executor holds."""
 
@@ -276,6 +282,7 @@ class Settler:
         trace = told_traceback(outcome.error, held.task.attempt)
         fields = self._event_fields(held)
         self._emit(TaskRetried(**fields, error=brief(outcome.error), delay_s=outcome.delay_s, traceback=trace))
+        self._note(held, "retrying", outcome.error)
         await self._ack(held)
 
     async def gave_up(self, held: Held, outcome: GaveUp) -> None:
@@ -296,11 +303,14 @@ class Settler:
         result = result_of(letter)
         if result is not None and await self._write(result) == "recorded":
             announce(self._bus, result, task.reply_to if task is not None else None, feed=self._feed)
+            if task is not None and self._history is not None:
+                self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
 
     async def crashed(self, held: Held, outcome: Crashed) -> None:
         """Requeue a task whose worker process crashed."""
         self._emit(WorkerCrashed(**self._event_fields(held), error=outcome.error))
+        self._note(held, "crashed", ErrorInfo(type="WorkerCrashed", message=outcome.error))
         self._begun.pop(held, None)  # the start stays in the store, where it counts as a crash
         await held.delivery.requeue()
 
@@ -308,6 +318,8 @@ class Settler:
         """Hand a task back to the broker, without counting an attempt. Raises `BusError`."""
         await self._put_back(held, float(RETRY_STEPS_S[0]))
         self._emit(TaskHandedBack(**self._event_fields(held), why=why))
+        if held.started is not None:
+            self._note(held, "handed_back", ErrorInfo(type="HandedBack", message=why))
         await self._ack(held)
 
     async def delay(self, held: Held, rest_s: float) -> None:
@@ -372,7 +384,19 @@ class Settler:
         self._emit(DuplicateResult(**self._event_fields(held)))
         await self._ack(held)
 
+    def note_running(self, helds: Iterable[Held]) -> None:
+        """Write to the history that these tasks run, once for each. Short tasks have only the record of their end."""
+        for held in helds:
+            if held.started is not None and held.ended is None and not held.is_noted:
+                held.is_noted = True
+                self._note(held, "running")
+
     # -- the steps
+
+    def _note(self, held: Held, state: State, error: ErrorInfo | None = None) -> None:
+        if self._history is not None:
+            at = held.ended or self._now()
+            self._history.add(held.task, held.subscription.queue, state, at, held.started, error=error)
 
     async def _ack(self, held: Held) -> None:
         self._begun.pop(held, None)
@@ -407,6 +431,9 @@ class Settler:
                 run_s=(result.finished - held.started).total_seconds() if held.started else 0.0,
             )
         )
+        if self._history is not None:
+            queue = held.subscription.queue
+            self._history.add(task, queue, result.state, result.finished, held.started, result.value, result.error)
         if self._feed or task.reply_to:
             announce(self._bus, result, task.reply_to, feed=self._feed)
 

@@ -1,0 +1,93 @@
+"""The records that executors and submitters write to the history."""
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec import Raw
+
+from fogactors.coord import MemoryCoord, MemoryStore
+from fogactors.errors import ChildCrashed, CoordUnavailable
+from fogactors.journal import Journal
+from fogactors.messages import Task
+from fogactors.tasks.client import Submitter
+from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryWriter, records_of
+from tests.coord.test_contract_history import chunks_in
+from tests.integration.fog import until
+from tests.tasks import fog_tasks
+from tests.tasks.harness import fog
+
+pytestmark = pytest.mark.asyncio
+
+AT = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+async def records(store):
+    return [record for chunk in await chunks_in(MemoryCoord(store)) for record in records_of(chunk)]
+
+
+def add(writer, id_, args=b"{}"):
+    writer.add(Task(id=id_, name="t", args=Raw(args), created=AT), "q", "queued", AT)
+
+
+async def test_each_attempt_has_a_record_with_its_worker_and_traceback():
+    async with fog(history=True) as system:
+        system.fail_next(fog_tasks.flaky, ChildCrashed("killed"))
+        async with Submitter(system.bus, MemoryCoord(system.store), system.tiers, history=True) as submitter:
+            await (await submitter.submit(fog_tasks.flaky, "a", 1)).result(timeout=10)
+    found = {each.state: each for each in await records(system.store) if each.state != "running"}
+    assert {state: each.attempt for state, each in found.items()} == {
+        "queued": 1,
+        "crashed": 1,
+        "retrying": 1,
+        "succeeded": 2,
+    }
+    assert "in flaky" in found["retrying"].error.traceback
+    end = found["succeeded"]
+    assert (end.worker, end.queue, end.args) == ("node/light", "tasks.normal", b'{"name":"a","failures":1}')
+    assert end.value == b"2"
+
+
+async def test_a_long_task_is_in_the_history_while_it_runs():
+    async with fog(history=True, drain_s=0.01) as system:
+        await system.submit(fog_tasks.hold, "a")
+
+        async def is_written():
+            return bool(await records(system.store))
+
+        await until(is_written, "a record")
+    assert [each.state for each in await records(system.store)] == ["running", "handed_back"]
+
+
+async def test_the_newest_records_wait_for_an_unavailable_store():
+    store = MemoryStore()
+    writer, count = HistoryWriter(MemoryCoord(store)), 2 * UNWRITTEN_BYTES // JSON_BYTES
+    for number in range(count):
+        add(writer, str(number), b"1" * 2 * JSON_BYTES)
+    store.away = True
+    with pytest.raises(CoordUnavailable):
+        await writer.write()
+    store.away = False
+    await writer.write()
+    found = await records(store)
+    assert count / 3 < len(found) <= count / 2
+    assert (found[-1].id, len(found[-1].args)) == (str(count - 1), JSON_BYTES)
+
+
+async def test_a_record_that_cannot_be_encoded_does_not_affect_others():
+    store = MemoryStore()
+    writer = HistoryWriter(MemoryCoord(store))
+    for id_ in ("a", "\ud800", "b"):
+        add(writer, id_)
+    await writer.write()
+    assert [each.id for each in await records(store)] == ["a", "b"]
+
+
+async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp_path):
+    for chunk, kept in ((b"a", [b"a"]), (b"b", [b"a", b"b"]), (b"c", [b"b", b"c"])):
+        async with Journal.open(tmp_path, sync="normal") as journal:
+            store = MemoryStore()
+            store.keep(journal)
+            coord = MemoryCoord(store)
+            await coord.history.limit(60, 500)
+            await coord.history.append(chunk)
+            assert await chunks_in(coord) == kept
