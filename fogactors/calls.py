@@ -352,6 +352,15 @@ class Arguments:
         """Make its types now. Raises `ConfigError`, as `Decoder.ready`."""
         return self._decoder.ready()
 
+    def parameters(self) -> list[tuple[str, Any, bool]]:
+        """Return the name and type of each parameter, and whether it is required. Raises `ConfigError`, as `ready`."""
+        self.ready()
+        function = self._function
+        return [
+            (name, function.hint(each.annotation), name not in self._defaults)
+            for name, each in function.parameters.items()
+        ]
+
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
         """Encode the arguments of one call. Raises `ValueError`, which says in one line what does not fit."""
         struct = self._struct or self.ready()

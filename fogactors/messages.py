@@ -360,7 +360,7 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
     process: ProcessTotals | None = None
 
 
-Command = Literal["ping", "drain", "pause", "resume", "cancel", "where", "tree"]
+Command = Literal["ping", "drain", "pause", "resume", "cancel", "where", "tree", "refresh", "inspect", "describe"]
 
 
 class Control(Struct, kw_only=True, omit_defaults=True):

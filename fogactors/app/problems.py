@@ -132,7 +132,7 @@ def no_worker(facts: Facts) -> Iterator[Problem]:
     """Find queues from which nobody takes what waits, by the command that would."""
     found: dict[str, list[QueueState]] = {}
     for queue in _of_applications(facts):
-        if queue.ready and not queue.consumers and not _is_helped(queue, facts):
+        if queue.ready and not queue.consumers and not queue.is_paused and not _is_helped(queue, facts):
             found.setdefault(_worker_command(queue, facts.tiers), []).append(queue)
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)
@@ -142,6 +142,16 @@ def no_worker(facts: Facts) -> Iterator[Problem]:
             "There is no worker, or it is paused (`fogactors resume`).",
             command,
         )
+
+
+def queue_paused(facts: Facts) -> Iterator[Problem]:
+    for queue in _of_applications(facts):
+        if queue.is_paused and queue.ready:
+            yield Problem(
+                f"{queue.name} is paused, and {_count(queue.ready, 'task')} {_waits(queue.ready)} in it",
+                "No executor takes them until somebody resumes the queue.",
+                f"fogactors resume --queue {shlex.quote(queue.name)}",
+            )
 
 
 def queue_full(facts: Facts) -> Iterator[Problem]:
@@ -221,6 +231,7 @@ RULES: Final[tuple[Callable[[Facts], Iterator[Problem]], ...]] = (
     store_nearly_full,
     no_topology,
     no_worker,
+    queue_paused,
     queue_full,
     results_pending,
     no_reaper,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -11,15 +12,33 @@ import anyio
 
 from fogactors.app.settings import Settings
 from fogactors.bus.amqp import AmqpBus
-from fogactors.bus.base import MAX_BODY
+from fogactors.bus.base import MAX_BODY, Bus
 from fogactors.coord.base import Coord
 from fogactors.errors import AccessRefused, BusUnavailable, CoordUnavailable
 from fogactors.messages import Command, ControlReply
-from fogactors.messaging.stores import make_store
+from fogactors.messaging.stores import close_store, make_store
 from fogactors.tasks.commands import ANSWER_S, CommandClient
 from fogactors.tasks.tracker import Tracker
 
 _CLOSE_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class Clients:
+    """The connections for a question: those that a program keeps, or by default new ones."""
+
+    settings: Settings
+    kept_bus: Bus | None = None
+    kept_store: Coord | None = None
+
+    def bus(self, name: str) -> AbstractAsyncContextManager[Bus]:
+        """Provide a bus, as `open_bus` does. While the kept one is down, the attempt to connect says why."""
+        bus = self.kept_bus
+        return nullcontext(bus) if bus is not None and bus.is_open else open_bus(self.settings, name)
+
+    def store(self, name: str) -> AbstractAsyncContextManager[Coord]:
+        """Provide a client of the store, as `open_store` does."""
+        return open_store(self.settings, name, self.kept_store)
 
 
 @asynccontextmanager
@@ -53,10 +72,10 @@ def broker_error(error: BusUnavailable | AccessRefused) -> BusUnavailable | Acce
 
 
 @asynccontextmanager
-async def open_store(settings: Settings, name: str) -> AsyncGenerator[Coord]:
+async def open_store(settings: Settings, name: str, kept: Coord | None = None) -> AsyncGenerator[Coord]:
     """Connect to the store; `name` is the connection's name, behind the node's. Raises `CoordUnavailable`,
-    `CoordRefused`."""
-    coord = make_store(settings.coord.url, f"{settings.node.name}-{name}")
+    `CoordRefused`. A `kept` client is used instead of a new one, and stays open."""
+    coord = kept or make_store(settings.coord.url, f"{settings.node.name}-{name}")
     try:
         try:
             await coord.open()
@@ -64,8 +83,8 @@ async def open_store(settings: Settings, name: str) -> AsyncGenerator[Coord]:
             raise _store_error(error, settings.coord.url) from error
         yield coord
     finally:
-        with anyio.move_on_after(_CLOSE_S, shield=True):
-            await coord.close()
+        if kept is None:
+            await close_store(coord)
 
 
 def _store_error(error: CoordUnavailable, url: str) -> CoordUnavailable:

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from fogactors.app.dlq import Selection, find
 from fogactors.app.queues import Queues, is_up, read_queues
-from fogactors.app.reach import open_bus, open_store
+from fogactors.app.reach import Clients
 from fogactors.app.settings import Settings
 from fogactors.app.topology import open_management
 from fogactors.coord.base import Coord
@@ -27,6 +27,7 @@ from fogactors.messaging.store_client import ServedCoord
 
 CONNECT_S: Final = 3.0
 """Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
+LAST_ERRORS: Final = 3
 MIB: Final = 1 << 20
 UP: Final = "fogactors up"
 
@@ -84,11 +85,15 @@ class StoreFacts(Struct, frozen=True, kw_only=True):
 
 
 class LetterFacts(Struct, frozen=True, kw_only=True):
-    """The dead letters that nobody has replayed or purged: how many, and the newest. `position`: of the index."""
+    """The dead letters that nobody has replayed or purged: how many, and the newest.
+
+    `errors`: the newest letter of each of the last tasks that had one. `position`: of the index.
+    """
 
     parked: int = 0
     last: ParkedLetter | None = None
     position: int | None = None
+    errors: tuple[ParkedLetter, ...] = ()
 
 
 class Facts(Struct, frozen=True, kw_only=True):
@@ -103,11 +108,12 @@ class Facts(Struct, frozen=True, kw_only=True):
     letters: LetterFacts | None = None
 
 
-async def read_facts(settings: Settings, before: Facts | None = None) -> Facts:
+async def read_facts(settings: Settings, before: Facts | None = None, clients: Clients | None = None) -> Facts:
     """Ask the broker and the store at the same time.
 
     Args:
         before: The last facts, for what has not changed since.
+        clients: Connections to use instead of new ones.
 
     Raises:
         AccessRefused: The broker refuses the login.
@@ -116,14 +122,15 @@ async def read_facts(settings: Settings, before: Facts | None = None) -> Facts:
     if settings.coord.url.startswith("memory:"):
         raise ConfigError("[coord] url names no store; name the Redis of the workers, e.g. by FOGACTORS_COORD__URL")
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
+    reach = replace(clients, settings=settings) if clients else Clients(settings)
     asked: list[tuple[BrokerFacts, Queues | None]] = []
     stored: list[tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]] = []
 
     async def ask_broker() -> None:
-        asked.append(await _read_broker(settings))
+        asked.append(await _read_broker(reach))
 
     async def ask_store() -> None:
-        stored.append(await _read_store(settings, before and before.letters))
+        stored.append(await _read_store(reach, before and before.letters))
 
     async with anyio.create_task_group() as asking:
         asking.start_soon(ask_broker)
@@ -148,12 +155,13 @@ def _place(url: str) -> str:
 # -- the broker
 
 
-async def _read_broker(settings: Settings) -> tuple[BrokerFacts, Queues | None]:
+async def _read_broker(clients: Clients) -> tuple[BrokerFacts, Queues | None]:
+    settings = clients.settings
     place = _place(settings.bus.url)
     try:
-        async with open_bus(settings, "status") as bus:
+        async with clients.bus("status") as bus:
             version = ".".join(map(str, bus.version))
-        queues = await read_queues(settings)
+        queues = await read_queues(settings, clients=clients)
     except BusUnavailable as error:
         return BrokerFacts(place=place, error=str(error)), None
     if is_up(settings):
@@ -180,13 +188,13 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 
 
 async def _read_store(
-    settings: Settings, known: LetterFacts | None
+    clients: Clients, known: LetterFacts | None
 ) -> tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]:
-    place, at = _place(settings.coord.url), datetime.now(UTC)
+    place, at = _place(clients.settings.coord.url), datetime.now(UTC)
     processes: tuple[Beat, ...] | None = None
     letters: LetterFacts | None = None
     try:
-        async with open_store(settings, "status") as coord:
+        async with clients.store("status") as coord:
             at = coord.clock.now()
             facts = await _describe(coord, place)
             with suppress(CoordUnavailable):  # a replica may refuse to forget old heartbeats
@@ -229,7 +237,9 @@ async def _read_letters(coord: Coord, known: LetterFacts | None) -> LetterFacts:
     position = await coord.letters.position()
     if known is not None and known.position == position:  # reading all letters takes a while
         return known
-    parked, last = 0, None
+    parked, newest = 0, dict[str | None, ParkedLetter]()
     async for letters in find(coord, Selection()):
-        parked, last = parked + len(letters), letters[-1]
-    return LetterFacts(parked=parked, last=last, position=position)
+        parked += len(letters)
+        newest |= {letter.name: letter for letter in letters}
+    errors = tuple(sorted(newest.values(), key=lambda letter: -letter.offset)[:LAST_ERRORS])
+    return LetterFacts(parked=parked, last=errors[0] if errors else None, position=position, errors=errors)

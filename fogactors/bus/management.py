@@ -124,6 +124,21 @@ class Management:
         """Return the queues as the broker lists them. Their counts are up to 5 s old."""
         return await self._list("queues")
 
+    async def samples(self, queue: str, age_s: int, every_s: int) -> dict[str, Any]:
+        """Return a queue with samples of its lengths and counts, newest first. The broker keeps an hour of them."""
+        query = "&".join(f"{what}_age={age_s}&{what}_incr={every_s}" for what in ("lengths", "msg_rates"))
+        return await self._call("GET", f"/api/queues/{self._vhost}/{quote(queue, safe='')}?{query}")
+
+    async def consumers(self) -> list[tuple[str, str]]:
+        """Return the queue and the name of the connection of each consumer that the broker's statistics have."""
+        rows = await self._call("GET", f"/api/vhosts/{self._vhost}/connections?columns=name,user_provided_name")
+        names: dict[str, str] = {row["name"]: row.get("user_provided_name") or row["name"] for row in rows}
+        return [
+            (each["queue"]["name"], names[channel["connection_name"]])
+            for each in await self._list("consumers")
+            if (channel := each.get("channel_details")) and channel.get("connection_name") in names
+        ]
+
     async def create_vhost(self) -> None:
         """If there is none."""
         await self._call("PUT", f"/api/vhosts/{self._vhost}", needs="the tag administrator")

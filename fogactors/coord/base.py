@@ -41,6 +41,9 @@ CLUSTER_RECOVERING: Final = "fog:cluster:recovering"
 CLUSTER_WATCH: Final = "fog:cluster:watch"
 """The time since which the holder of the master lease has watched the heartbeats."""
 
+PAUSED_QUEUES: Final = "fog:paused"
+"""The group of the queues from which no executor takes tasks."""
+
 Recorded = Literal["recorded", "duplicate"]
 
 

@@ -194,7 +194,14 @@ class MemoryStore:
         restore("attempt", self._attempts, tuple[AttemptStart, set[str]])
         self.schedules.keep(journal)
         self._history.keep(journal)
+        for group, (_, members) in journal.entries.pop("group", {}).items():
+            self._groups[group] = msgspec.json.decode(members, type=set[str])
         self._journal = journal
+
+    def _set_group(self, group: str, members: set[str]) -> None:
+        self._groups[group] = members
+        if self._journal is not None:
+            self._journal.put("group", group, msgspec.json.encode(members))
 
     async def saved(self) -> None:
         """Wait until all changes are saved, if they are. Raises `CoordUnavailable`."""
@@ -488,10 +495,12 @@ class MemoryCoord:
     # -- groups and heartbeats
 
     async def join(self, group: str, member: str) -> None:
-        (await self._reach(storing=True))._groups.setdefault(group, set()).add(member)
+        store = await self._reach(storing=True)
+        store._set_group(group, store._groups.get(group, set()) | {member})
 
     async def leave(self, group: str, member: str) -> None:
-        (await self._reach())._groups.get(group, set()).discard(member)
+        store = await self._reach()
+        store._set_group(group, store._groups.get(group, set()) - {member})
 
     async def members(self, group: str) -> frozenset[str]:
         return frozenset((await self._reach())._groups.get(group, ()))

@@ -8,7 +8,7 @@
 | `fog:cancelled` | sorted set | `<generation>:<task id>` by expiry time |
 | `fog:once:<key>` | string | the task that holds an idempotency key |
 | a lease's name, `fog:fence:<name>` | string | its owner; its fencing token |
-| a group's name | set | its members |
+| a group's name, such as `fog:paused` | set | its members |
 | `fog:beat:<node>:<role>`, listed in `fog:beats` | string | JSON of a `Beat` |
 | `rabbitmq:node:<node>:heartbeat` | string | the last heartbeat of a RabbitMQ node, as a Unix time |
 | `fog:dlq:*` | | the index of the dead letters, see `redis_letters.py` |

@@ -14,7 +14,7 @@ from fogactors.tasks.executor.actor import KILL_S, TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.registry import Registry
-from fogactors.tasks.requests import Cancel, Refresh, TaskWhere, Where
+from fogactors.tasks.requests import Cancel, Inspect, Refresh, TaskWhere, Where
 from fogactors.tasks.routes import Route
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire.work import work_delay_queue, work_queue
@@ -82,5 +82,10 @@ def listener(bus: Bus, node: str, role: str, worker: Ref[object]) -> ChildSpec:
         # A task may have been cancelled after the worker asked the store and before this actor listened.
         await worker.ask(Refresh())
 
-    handlers: dict[Command, control.CommandHandler] = {"cancel": cancel, "where": where}
+    handlers: dict[Command, control.CommandHandler] = {
+        "cancel": cancel,
+        "where": where,
+        "refresh": lambda actor, _: refresh(actor),
+        "inspect": lambda _, __: worker.ask(Inspect()),
+    }
     return control.child(bus, node, role, handlers, refresh)

@@ -10,7 +10,8 @@ from fogactors.messages import Command, Control
 from fogactors.roles.base import DRAIN_MARGIN_S, RoleContext, controlled
 from fogactors.tasks.control import CommandHandler, ControlActor
 from fogactors.tasks.executor.actor import TierExecutor
-from fogactors.tasks.requests import Cancel, Pause, PauseState, Refresh, Resume, Where
+from fogactors.tasks.inspection import Signature, signature_of
+from fogactors.tasks.requests import Cancel, Inspect, Pause, PauseState, Refresh, Resume, Where
 
 EXECUTOR = "executor"
 """The id of the child that drains."""
@@ -45,7 +46,12 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         shutdown_s=config.drain_s + DRAIN_MARGIN_S,
         mailbox=context.mailbox,
     )
-    return controlled(context, name, bus, executor, commands=_COMMANDS, on_listening=_refresh)
+
+    async def describe(_: ControlActor, __: Control) -> list[Signature]:
+        return [signature_of(task, context.service) for task in context.registry.definitions()]
+
+    commands: dict[Command, CommandHandler] = {**_COMMANDS, "describe": describe}
+    return controlled(context, name, bus, executor, commands=commands, on_listening=_refresh)
 
 
 async def _refresh(actor: ControlActor) -> None:
@@ -63,6 +69,8 @@ def _ask(request: Callable[[Control], object]) -> CommandHandler:
 _COMMANDS: Final[dict[Command, CommandHandler]] = {
     "pause": _ask(lambda _: Pause()),
     "resume": _ask(lambda _: Resume()),
+    "refresh": _ask(lambda _: Refresh()),
+    "inspect": _ask(lambda _: Inspect()),
     "cancel": _ask(lambda command: Cancel(command.task_id or "")),
     "where": _ask(lambda command: Where(command.task_id or "")),
 }

@@ -36,6 +36,10 @@ class GetLoad(Struct, frozen=True):
     """A request for the `Load` of an executor."""
 
 
+class Inspect(Struct, frozen=True):
+    """A request for the `Inspection` of an executor."""
+
+
 class Pause(Struct, frozen=True):
     """A request to accept no more tasks. Waiting tasks are handed back, running ones finish.
 
@@ -48,7 +52,7 @@ class Resume(Struct, frozen=True):
 
 
 class Refresh(Struct, frozen=True):
-    """A request to load the cancelled tasks from the store again."""
+    """A request to load the cancelled tasks and the paused queues from the store again."""
 
 
 class Where(Struct, frozen=True):
@@ -68,6 +72,7 @@ class Cancel(Struct, frozen=True):
 
 @dataclass(slots=True)
 class PauseState:
-    """Whether an executor is paused. Its restarts share this object, so that a pause survives them."""
+    """The pause of an executor, and the paused queues. Its restarts share this object, so that both survive them."""
 
     paused: bool = False
+    queues: frozenset[str] = frozenset()

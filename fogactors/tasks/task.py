@@ -294,6 +294,10 @@ class TaskDef(Generic[P, R]):
         self._arguments.ready()
         self._result.ready()
 
+    def parameters(self) -> list[tuple[str, Any, bool]]:
+        """Return the name and type of each parameter that callers fill, and whether it is required."""
+        return self._arguments.parameters()
+
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
         """Return the arguments of a call as a JSON object, by parameter name. Raises `TaskArgumentError`."""
         try:

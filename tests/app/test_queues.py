@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fogactors.app.cli.queues import queue_table, unfolded
-from fogactors.app.queues import QueueState, merged, state_of_row
+from fogactors.app.cli.queues import queue_table
+from fogactors.app.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded
 from fogactors.observe.terminal import make_console
 
 
@@ -38,7 +38,7 @@ def test_a_full_queue_drops_its_oldest_unless_its_policy_says_otherwise():
 
 def test_what_waits_for_room_counts_as_delayed_and_running_delays_are_summed_up():
     found = [state("work.a", 5), state("due.work.a", 3), state("retry.1", 2), state("retry.64", 4)]
-    assert merged(found, set()) == ((state("work.a", 5, delayed=3),), 6)
+    assert merged(found, set()) == ((state("work.a", 5, delayed=3, has_tasks=True),), 6)
 
 
 def test_idle_queues_of_the_system_and_of_priorities_are_folded():
@@ -74,3 +74,19 @@ def test_the_last_column_says_how_long_the_backlog_takes(capsys, queue, shown):
 def test_a_name_that_somebody_else_chose_is_one_cell(capsys):
     [row] = printed(capsys, state("[/red]\nforged\x1b[2J", 1, 1))
     assert row[0] == r"[/red]\nforged\x1b[2J"
+
+
+@pytest.mark.parametrize(
+    ("ready", "delivered", "oldest_s"),
+    [
+        ([9, 5, 1, 0, 7], [], 10),  # no consumer, and empty 15 s ago
+        ([25, 25, 25, 25, 25], [40, 30, 20, 10, 0], 10),  # all that waited 15 s ago were delivered since
+        ([], [], 0),
+    ],
+)
+def test_the_oldest_message_is_estimated_from_samples(ready, delivered, oldest_s):
+    def samples(values):
+        return {"samples": [{"sample": value, "timestamp": -5000 * at} for at, value in enumerate(values)]}
+
+    row = {"messages_ready_details": samples(ready), "message_stats": {"deliver_get_details": samples(delivered)}}
+    assert oldest_s_of(row) == oldest_s

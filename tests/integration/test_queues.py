@@ -37,7 +37,7 @@ async def test_a_queue_shows_what_waits_and_what_consumers_hold(fog):
 
         async def as_expected() -> bool:  # the management API's counts are some seconds old
             [row] = [each for each in (await look(fog.services)).queues if each.name == QUEUE]
-            return (row.ready, row.held, row.consumers) == (3, 2, 1)
+            return (row.ready, row.held, row.consumers, row.consumed_by) == (3, 2, 1, ("test",))
 
         await until(as_expected, "three messages that wait, and two that are held")
 
@@ -52,7 +52,8 @@ async def test_delays_that_all_queues_share_are_summed_up(fog):
 
     await until(is_known, "the delayed message")
     done = await fog.run("queues")
-    assert (done.code, done.out.splitlines()[-1].split()) == (0, ["(delays", "and", "retries)", "1"])
+    assert done.code == 0
+    assert ["(delays", "and", "retries)", "1"] in [line.split() for line in done.out.splitlines()]
 
 
 async def test_without_the_management_api_lengths_are_known(fog):
@@ -68,3 +69,19 @@ async def test_without_the_management_api_lengths_are_known(fog):
 async def test_a_name_that_no_queue_has_is_an_error(fog):
     done = await fog.run("queues", "nix")
     assert (done.code, done.said[-1]) == (1, "fogactors: the broker has no queue nix")
+
+
+@pytest.mark.also_up
+async def test_a_task_ages_in_a_paused_queue_and_runs_when_it_is_resumed(fog):
+    assert (await fog.run("pause", "--queue", "tasks.norma?")).out == "paused tasks.normal\n"
+    await fog.executor()
+    submit = fog.start_submit("add", "a=1")
+
+    async def has_aged() -> bool:
+        [row] = [each for each in (await look(fog.services)).queues if each.name == "tasks.normal"]
+        return row.is_paused and 1 <= (row.oldest_s or 0) < 40
+
+    await until(has_aged, "the age of the task")
+    assert "> fogactors resume --queue tasks.normal" in (await fog.run("status")).out
+    await fog.run("resume", "--queue", "tasks.normal")
+    assert (await submit.wait()).out == "2\n"

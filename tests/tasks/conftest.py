@@ -5,7 +5,7 @@ from hypothesis import settings
 
 from fogactors.roles import dlq_reaper
 from fogactors.tasks import client
-from fogactors.tasks.executor import actor, cancellations, store
+from fogactors.tasks.executor import actor, cancellations, loader, store
 from tests.tasks import fog_tasks
 
 settings.register_profile("tasks", deadline=None, max_examples=60, database=None)  # a busy machine is no failure
@@ -20,8 +20,9 @@ def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "COORD_TIMEOUT_S", 0.2)
     monkeypatch.setattr(store, "ASK_AGAIN_S", 0.1)
     monkeypatch.setattr(cancellations, "LOAD_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(cancellations, "LOAD_ALL_S", 0.2)
-    monkeypatch.setattr(cancellations, "LATER_S", 0.1)
+    monkeypatch.setattr(loader, "LOAD_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(loader, "LOAD_ALL_S", 0.2)
+    monkeypatch.setattr(loader, "LATER_S", 0.1)
     monkeypatch.setattr(actor, "TICK_S", 0.1)
 
 

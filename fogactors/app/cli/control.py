@@ -8,10 +8,11 @@ import anyio
 import typer
 
 from fogactors.app.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
-from fogactors.app.reach import ANSWER_S, command_roles, tracking
-from fogactors.errors import BusError, CoordError
+from fogactors.app.reach import ANSWER_S, command_roles, open_bus, open_store, tracking
+from fogactors.errors import BusError, ConfigError, CoordError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.tracker import Cancellation, Tracker, Whereabouts
 
 EXIT_NOBODY: Final = 1
@@ -24,6 +25,10 @@ RoleOption = Annotated[
     str | None,
     typer.Option("--role", metavar="ROLE", help="Only this role, e.g. tier-executor or tier-executor-light."),
 ]
+QueueOption = Annotated[
+    list[str] | None,
+    typer.Option("--queue", metavar="NAME", help="A task queue, or a pattern such as 'work.shop*'; repeatable."),
+]
 WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", help="How long to collect answers.")]
 
 
@@ -34,16 +39,51 @@ def ping(node: NodeOption = None, role: RoleOption = None, wait: WaitOption = AN
     _command("ping", node, role, wait, json)
 
 
-def pause(node: NodeOption = None, role: RoleOption = None, wait: WaitOption = ANSWER_S, json: Json = False) -> None:
-    """Pause executors: they finish their running tasks and start no others.
+def pause(
+    node: NodeOption = None,
+    role: RoleOption = None,
+    queue: QueueOption = None,
+    wait: WaitOption = ANSWER_S,
+    json: Json = False,
+) -> None:
+    """Pause executors, or queues: running tasks finish, and no others start.
 
-    Queued tasks are handed back. The pause ends with `resume`, or with the process."""
+    The pause of an executor ends with `resume`, or with its process; that of a queue only with `resume --queue`."""
+    if queue:
+        _set_paused(queue, node or role, json, paused=True)
     _command("pause", node, role, wait, json)
 
 
-def resume(node: NodeOption = None, role: RoleOption = None, wait: WaitOption = ANSWER_S, json: Json = False) -> None:
-    """Resume paused executors."""
+def resume(
+    node: NodeOption = None,
+    role: RoleOption = None,
+    queue: QueueOption = None,
+    wait: WaitOption = ANSWER_S,
+    json: Json = False,
+) -> None:
+    """Resume paused executors, or queues."""
+    if queue:
+        _set_paused(queue, node or role, json, paused=False)
     _command("resume", node, role, wait, json)
+
+
+@in_loop
+async def _set_paused(patterns: list[str], executors: str | None, json: bool, *, paused: bool) -> int:
+    from fogactors.app.queues import read_queues, set_paused  # here, for what the client of the management API costs
+
+    if executors:
+        raise ConfigError("a queue is paused for all executors; give --queue without --node and --role")
+    settings, done = remote_settings(), "paused" if paused else "resumed"
+    names = [each.name for each in (await read_queues(settings, patterns)).queues if each.has_tasks]
+    if not names:
+        raise ConfigError(f"there is no task queue {' or '.join(patterns)}; `fogactors queues --all` lists the queues")
+    async with open_store(settings, "pause") as coord, open_bus(settings, "pause") as bus:
+        await set_paused(coord, CommandClient(bus), names, paused=paused)
+    if json:
+        print_json({done: names})
+    else:
+        print_line(f"{done} {', '.join(names)}")
+    return 0
 
 
 def drain(

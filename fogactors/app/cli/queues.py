@@ -8,12 +8,12 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import asdict
 
-from fogactors.app.cli.common import Json, in_loop, print_json, remote_settings, say
-from fogactors.app.queues import QueueState, read_queues
+from fogactors.app.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.app.queues import QueueState, read_queues, unfolded
 from fogactors.observe.terminal import PlainTable, make_console
 
 EXIT_NONE: Final = 1
-COLUMNS: Final = ("ready", "held", "delayed", "consumers", "in/s", "out/s", "done in")
+COLUMNS: Final = ("ready", "held", "delayed", "consumers", "in/s", "out/s", "oldest", "done in")
 
 
 @in_loop
@@ -33,6 +33,8 @@ async def queues(
     else:
         shown = found.queues if everything or names else unfolded(found.queues)
         make_console().print(queue_table(shown, found.delayed))
+        for line in consumer_lines(shown):
+            print_line(line)
         if hidden := len(found.queues) - len(shown):
             say(f"{hidden} queues with nothing to do are not shown; --all shows them")
     if found.note:
@@ -41,18 +43,6 @@ async def queues(
         say(f"the broker has no queue {' or '.join(names)}")
         return EXIT_NONE
     return 0
-
-
-def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
-    """Return the queues without those that have nothing to do: the system's, and those that an application's queue has
-    beside it for its priorities and tiers. A feed without readers has nothing to do, however much it keeps."""
-    names = [each.name for each in queues]
-
-    def is_folded(queue: QueueState) -> bool:
-        is_idle = queue.is_idle or queue.is_feed
-        return is_idle and (queue.is_system or any(queue.name.startswith(f"{name}.") for name in names))
-
-    return [each for each in queues if not is_folded(each)]
 
 
 def as_json(queue: QueueState) -> dict[str, Any]:
@@ -71,11 +61,21 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
             str(each.consumers),
             _rate(each.in_per_s),
             _rate(each.out_per_s),
+            "" if each.oldest_s is None else duration(each.oldest_s),
             _done_in(each),
         )
     if delayed:
         table.add_row("(delays and retries)", "", "", f"{delayed:,}")
     return table
+
+
+def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
+    """Return a line for each set of consumers, with its queues. The names are too long for a column."""
+    by_consumers: dict[tuple[str, ...], list[str]] = {}
+    for each in queues:
+        if each.consumed_by:
+            by_consumers.setdefault(each.consumed_by, []).append(each.name)
+    return [f"consumers of {', '.join(names)}: {', '.join(who)}" for who, names in by_consumers.items()]
 
 
 def _rate(per_s: float | None) -> str:
@@ -86,6 +86,8 @@ def _rate(per_s: float | None) -> str:
 
 def _done_in(queue: QueueState) -> str:
     seconds = queue.backlog_s
+    if queue.is_paused:
+        return "paused"
     if not queue.ready or queue.is_feed or (seconds is None and queue.out_per_s is None):
         return ""
     if seconds is None:

@@ -16,8 +16,9 @@ from rich.text import Text
 from fogactors.app.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.app.cli.letters import age
 from fogactors.app.cli.nodes import beat_table
-from fogactors.app.cli.queues import queue_table, unfolded
+from fogactors.app.cli.queues import consumer_lines, queue_table
 from fogactors.app.problems import Problem, problems_of
+from fogactors.app.queues import unfolded
 from fogactors.app.status import BrokerFacts, Facts, StoreFacts, read_facts
 from fogactors.observe.terminal import make_console
 from fogactors.text import printable
@@ -62,7 +63,8 @@ def view(facts: Facts) -> RenderableType:
     if facts.processes:
         parts += [Text(), beat_table(facts.processes, facts.at)]
     if facts.queues:
-        parts += [Text(), queue_table(unfolded(facts.queues.queues), facts.queues.delayed)]
+        shown = unfolded(facts.queues.queues)
+        parts += [Text(), queue_table(shown, facts.queues.delayed), *map(_line, consumer_lines(shown))]
         if facts.queues.note:
             parts.append(_line(facts.queues.note))
     return Group(*parts)
@@ -89,6 +91,8 @@ def _figures(facts: Facts) -> Iterator[tuple[str, str]]:
     if facts.letters:
         last = facts.letters.last
         yield "letters", f"{facts.letters.parked:,} parked, the last {age(last.last, facts.at)} ago" if last else "none"
+        for each in facts.letters.errors:
+            yield "error", f"{age(each.last, facts.at)} ago, {each.name or each.queue}: {each.error or each.reason}"
     if facts.processes is not None and not facts.processes:
         yield "workers", "no process has a heartbeat"
 

@@ -284,6 +284,15 @@ class MemoryBroker:
             )
         return depths
 
+    def head(self, name: str) -> Message | None:
+        """Return the message that a queue delivers next; `None` if there is none in memory."""
+        queue = self._queues.get(name)
+        return queue.head if isinstance(queue, MemoryQueue) else None
+
+    def consumers(self) -> list[tuple[str, str]]:
+        """Return the queue and the name of the connection of each subscription."""
+        return [(each.source.name, link.name) for link in self._connections for each in link.subscriptions]
+
     def kill_connection(self, name: str, reason: str = "connection killed") -> int:
         """End a client's connections, as a crash of its process would. Return their number."""
         return self._drop([each for each in self._connections if each.name == name], reason)

@@ -584,6 +584,12 @@ class MemoryQueue:
         head = None if self._policy.message_ttl_ms is None else self._ready.peek()
         return None if head is None else head.expires
 
+    @property
+    def head(self) -> Message | None:
+        """The message that is delivered next, if it is in memory."""
+        stored = self._ready.peek()
+        return stored and stored.message
+
     def info(self) -> QueueInfo:
         # A quorum queue also counts cancelled consumers until they have settled all their messages.
         leaving = 0 if self.is_transient else sum(each.has_unsettled for each in self._leaving)

@@ -19,7 +19,7 @@ from anyio.abc import TaskGroup
 
 from fogactors.bus.base import Bus, Delivery
 from fogactors.calls import error_info
-from fogactors.coord.base import Coord
+from fogactors.coord.base import PAUSED_QUEUES, Coord
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import Task
@@ -44,6 +44,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
+from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
 from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_delayed
@@ -51,11 +52,12 @@ from fogactors.tasks.executor.store import Store
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.inspection import MOST_RUNNING, Inspection, machine
 from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.limits import Limit
 from fogactors.tasks.place import Place, current
 from fogactors.tasks.registry import Registry
-from fogactors.tasks.requests import Cancel, GetLoad, Pause, PauseState, Refresh, Resume, TaskWhere, Where
+from fogactors.tasks.requests import Cancel, GetLoad, Inspect, Pause, PauseState, Refresh, Resume, TaskWhere, Where
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TierRoutes
 from fogactors.tasks.steps import StepStore, current_store
@@ -122,6 +124,7 @@ class TierExecutor(Actor[Any]):
         self._tasks: TaskGroup
         self._jobs: Jobs
         self._cancelled = Cancellations(coord, lambda: self._cancel(self._cancelled.__contains__))
+        self._paused_queues = Loader(self._load_paused_queues)
 
     # -- start, messages and stop
 
@@ -154,6 +157,7 @@ class TierExecutor(Actor[Any]):
             topology=config.topology,
             clock=now,
         )
+        self._intake.paused = self._pause_state.queues
         self._queue.expected_s = self._intake.expected_s
         self._settler = Settler(
             self._bus,
@@ -184,6 +188,7 @@ class TierExecutor(Actor[Any]):
             try:
                 # Not in on_start: the executor must be up before its first delivery arrives.
                 tasks.start_soon(self._cancelled.run)
+                tasks.start_soon(self._paused_queues.run)
                 tasks.start_soon(self._begin)
                 tasks.start_soon(self._watchdog.run)
                 tasks.start_soon(self._limiter.listen)
@@ -221,10 +226,14 @@ class TierExecutor(Actor[Any]):
         if self._memory is not None:
             self._memory.close()
 
-    async def handle(self, message: Any) -> Load | TaskWhere | None:
+    async def handle(self, message: Any) -> Load | Inspection | TaskWhere | None:
         match message:
             case GetLoad():
-                return self._queue.load(helping=self._intake.helping, unrecorded=self._settler.store.unrecorded)
+                return self._load()
+            case Inspect():
+                worker = self._config.worker
+                running = self._queue.longest_running(MOST_RUNNING, worker, self._config.now(), self.ctx.now())
+                return Inspection(worker, self._load(), self._refuses, running, machine())
             case Where(task_id) | Cancel(task_id):
                 now = self.ctx.now()
                 where = self._queue.where(task_id, self._config.worker, self._config.now(), now)
@@ -236,6 +245,7 @@ class TierExecutor(Actor[Any]):
                 return where
             case Refresh():
                 self._cancelled.refresh()
+                self._paused_queues.refresh()
             case Pause():
                 await self._pause()
             case Resume():
@@ -262,9 +272,14 @@ class TierExecutor(Actor[Any]):
         self._go_on_soon()
         return None
 
+    def _load(self) -> Load:
+        return self._queue.load(helping=self._intake.helping, unrecorded=self._settler.store.unrecorded)
+
     async def _begin(self) -> None:
         await self._settler.store.read_clock()
-        await self._cancelled.wait_loaded()
+        with anyio.move_on_after(LOAD_TIMEOUT_S):
+            await self._cancelled.wait_loaded()
+            await self._paused_queues.wait_loaded()
         if self._refuses is None and not self._intake.generation:
             self._intake.open_own(self._tasks)
 
@@ -687,6 +702,19 @@ class TierExecutor(Actor[Any]):
             self._pause_state.paused = False
             if self._refuses is None:
                 self._intake.open_own(self._tasks)
+
+    async def _load_paused_queues(self) -> None:
+        """Stop taking tasks from the queues that the store names, and go on with all others."""
+        paused = await self._coord.members(PAUSED_QUEUES)
+        is_resumed = bool(self._intake.paused - paused)
+        self._intake.paused = self._pause_state.queues = paused
+        await self._intake.cancel_paused()
+        self._hand_back_all("its queue is paused", lambda held: held.subscription.queue in paused)
+        if is_resumed and self._refuses is None and self._intake.generation:
+            self._intake.open_own(self._tasks)
+            if self._intake.helping:
+                with suppress(BusError):  # it subscribes when it begins to help the next time
+                    await self._intake.open_helping()
 
     # -- helping smaller tiers
 

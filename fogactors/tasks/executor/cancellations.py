@@ -15,52 +15,28 @@ import anyio
 from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, WireError
 from fogactors.messages import Task
+from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 
-LOAD_TIMEOUT_S: Final = 1.0
-"""How long a starting executor waits for the store before it accepts tasks without it."""
-LOAD_ALL_S: Final = 30.0
-"""The deadline for loading all cancellations. A hundred thousand take about a third of a second."""
-LATER_S: Final = 1.0
 MOST_TOLD: Final = 100_000
 """Cancellations to remember from commands. The store has all of them, and each new connection loads them again."""
 
 
-class Cancellations:
+class Cancellations(Loader):
     """The cancelled tasks, as a set. `changed` is called when there are new ones, which may be running."""
 
     def __init__(self, coord: Coord, changed: Callable[[], None]) -> None:
+        super().__init__(self._load)
         self._coord = coord
         self._changed = changed
         self._recorded: dict[str, int] = {}
         self._told: dict[str, int] = {}
-        self._stale = anyio.Event()
-        self._loaded = anyio.Event()
 
     def __contains__(self, task: Task) -> bool:
         return task.generation <= max(self._recorded.get(task.id, -1), self._told.get(task.id, -1))
 
-    async def run(self) -> None:
-        """Load the cancellations from the store, and load them again after each `refresh`."""
-        while True:
-            self._stale = anyio.Event()  # before the call, so that a refresh during it is not missed
-            try:
-                with anyio.fail_after(LOAD_ALL_S):
-                    self._recorded = await self._coord.cancelled()
-            except (CoordError, TimeoutError):
-                await anyio.sleep(LATER_S)
-                continue
-            self._loaded.set()
-            self._changed()
-            await self._stale.wait()
-
-    async def wait_loaded(self) -> None:
-        """Wait until the store has answered, at most for `LOAD_TIMEOUT_S`."""
-        with anyio.move_on_after(LOAD_TIMEOUT_S):
-            await self._loaded.wait()
-
-    def refresh(self) -> None:
-        """Load the cancellations again soon."""
-        self._stale.set()
+    async def _load(self) -> None:
+        self._recorded = await self._coord.cancelled()
+        self._changed()
 
     def add(self, task_id: str) -> None:
         """Add a task that a command has cancelled.

@@ -95,6 +95,7 @@ class Intake:
     Attributes:
         generation: how often the own queues were opened. A loop that still tries to subscribe for an earlier generation
             must not subscribe a second time.
+        paused: the queues to which it does not subscribe.
     """
 
     def __init__(
@@ -118,6 +119,7 @@ class Intake:
         self._tell = tell
         self._wanted = wanted
         self.generation = 0
+        self.paused: frozenset[str] = frozenset()
         self._open: list[Subscription] = []
         routes = routes or TierRoutes(tiers.lightest.name)
         self._topology = topology
@@ -194,8 +196,12 @@ class Intake:
     async def open_helping(self) -> None:
         """Subscribe to the queues of smaller tiers. Raises `BusError`."""
         for source in self._helped:
-            if self._wanted():
+            if self._wanted() and not self._has(source):
                 await self._subscribe(source, helps=True)
+
+    async def cancel_paused(self) -> None:
+        """Stop consuming from the paused queues."""
+        await self._cancel([each for each in self._open if each.queue in self.paused])
 
     async def cancel_helping(self) -> None:
         """Stop consuming from smaller tiers."""
@@ -280,6 +286,8 @@ class Intake:
             await self.close_channel(each)
 
     async def _subscribe(self, source: Source, *, helps: bool) -> None:
+        if self._queues[source] in self.paused:
+            return
         prefetch = self._prefetch_for(source, helps=helps)
         subscription = Subscription(source, self._queues[source], helps, prefetch)
 
@@ -305,7 +313,7 @@ class Intake:
             await self._end(subscription, subscription.consumer)
 
     def _has(self, source: Source) -> bool:
-        mine = (each for each in self._open if each.source == source and not each.helps)
+        mine = (each for each in self._open if each.source == source)
         return any(not each.cancelled and not each.replaced for each in mine)
 
     async def _cancel(self, subscriptions: list[Subscription]) -> None:

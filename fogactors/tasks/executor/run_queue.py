@@ -110,9 +110,15 @@ class RunQueue:
         """
         waiting = (held for queue in self._waiting.values() for held in queue)
         held = next((held for held in (*self._running, *waiting, *self._limited) if held.task.id == task_id), None)
-        if held is None:
-            return None
-        progress, note = (None, "its limit is reached") if held in self._limited else progress_of(task_id)
+        return None if held is None else self._where(held, worker, at, now)
+
+    def longest_running(self, most: int, worker: str, at: datetime, now: float) -> dict[str, TaskWhere]:
+        """Return the states of the running tasks by id, the oldest first. `where` describes the other arguments."""
+        oldest = sorted(self._running, key=lambda held: held.started or at)[:most]
+        return {held.task.id: self._where(held, worker, at, now) for held in oldest}
+
+    def _where(self, held: Held, worker: str, at: datetime, now: float) -> TaskWhere:
+        progress, note = (None, "its limit is reached") if held in self._limited else progress_of(held.task.id)
         return TaskWhere(
             state="running" if held in self._running else "waiting",
             name=held.task.name,

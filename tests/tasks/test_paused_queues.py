@@ -1,0 +1,53 @@
+"""A paused queue keeps its tasks, whichever executors come and go."""
+
+import pytest
+
+from fogactors.app.queues import set_paused
+from fogactors.coord import MemoryCoord, MemoryStore
+from fogactors.coord.base import PAUSED_QUEUES
+from fogactors.journal import Journal
+from fogactors.tasks.commands import CommandClient
+from fogactors.testing.kit import eventually
+from tests.tasks.fog_tasks import add
+from tests.tasks.harness import fog
+
+pytestmark = pytest.mark.asyncio
+
+QUEUE = "tasks.normal"
+
+
+async def change(system, *, paused, consumers):
+    await set_paused(MemoryCoord(system.store), CommandClient(system.bus), [QUEUE], paused=paused)
+    await eventually(lambda: system.broker.depths()[QUEUE].consumers == consumers, f"{consumers} consumers")
+
+
+async def assert_only_other_queues_run(system):
+    waits = await system.submit(add, 1, 2)
+    assert await (await system.submit(add.options(priority="low"), 2, 2)).result(timeout=10) == 4
+    assert system.ready(QUEUE) == 1
+    return waits
+
+
+async def test_neither_its_executor_nor_a_helper_takes_tasks_until_it_is_resumed():
+    async with fog(serve=("light", "heavy")) as system:
+        await change(system, paused=False, consumers=2)
+        await change(system, paused=True, consumers=0)
+        waits = await assert_only_other_queues_run(system)
+        await change(system, paused=False, consumers=2)
+        assert await waits.result(timeout=5) == 3
+
+
+async def test_an_executor_that_missed_the_command_learns_the_pause_from_the_store():
+    async with fog() as system:
+        await MemoryCoord(system.store).join(PAUSED_QUEUES, QUEUE)
+        system.kill("tier-executor-light")
+        await assert_only_other_queues_run(system)
+
+
+async def test_the_journal_keeps_a_pause(tmp_path):
+    for paused in (set(), {QUEUE}):
+        async with Journal.open(tmp_path, sync="normal") as journal:
+            store = MemoryStore()
+            store.keep(journal)
+            assert await MemoryCoord(store).members(PAUSED_QUEUES) == paused
+            await MemoryCoord(store).join(PAUSED_QUEUES, QUEUE)
