@@ -4,7 +4,7 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv demo shop kitt failover check servers test test-full fmt bench bench-parts bench-check services services-stop images clean
+.PHONY: help venv demo shop kitt failover screenshots check servers test test-full fmt bench bench-parts bench-check services services-stop images clean
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # The first that runs and is new enough: a version manager's shim may exist and still fail.
@@ -82,6 +82,10 @@ failover: $(DEV) ## Break a Swarm of five hosts on this machine and write docs/f
 	FOG_SWARM_TLS=on $(SCENARIOS) -m "not slow" $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/failover.json; exit $$failed
 
+screenshots: $(DEV) ## Take the pictures of docs/console.md again, from the test of an operator's story
+	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/web/test_story.py
+	@for name in overview tasks task queues workers letter; do cp "build/screenshots/$$name.png" docs/console; done
+
 fmt: $(DEV) ## Format the code and repair what lint can repair
 	@$(PY) -m ruff check --fix --quiet --exit-zero .
 	@$(PY) -m ruff format .
@@ -96,8 +100,8 @@ $(THEIRS): $(PY) bench/requirements.txt
 bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench ARGS=--write
 	@$(PY) -m tests.services run -- $(PY) bench/compare.py $(ARGS)
 
-bench-parts: $(DEV) ## Measure single parts: actors, the bus, the executor, task queues, calls, `fogactors up`
-	@for part in core bus taskqueue rpc up; do \
+bench-parts: $(DEV) ## Measure single parts: actors, the bus, the executor, task queues, calls, `fogactors up`, the console
+	@for part in core bus taskqueue rpc up history console; do \
 		echo "== bench/$$part.py"; $(PY) -m tests.services run -- $(PY) "bench/$$part.py" || exit 1; done
 
 bench-check: $(DEV) ## Fail if the executor or the bus costs much more CPU than it did, beside aio-pika in the same run
@@ -176,7 +180,7 @@ $(PY):
 
 $(RUNTIME): $(PY) pyproject.toml constraints.txt
 	@echo "Installing what fogactors needs into .venv"
-	@$(PIP) install -c constraints.txt -e '.[swarm]'
+	@$(PIP) install -c constraints.txt -e '.[swarm,web]'
 	@touch $@
 
 $(DEV): $(RUNTIME)

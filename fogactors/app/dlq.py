@@ -61,6 +61,7 @@ class Selection:
         reasons: Any of these.
         task: A name, or a pattern such as `shop.*`.
         queue: Likewise.
+        text: A part of the id or of the error, in any case.
         older_than_s: Seconds since the letter was given up on.
         newer_than_s: Likewise.
         states: Does not apply to `ids`.
@@ -70,6 +71,7 @@ class Selection:
     reasons: frozenset[Reason] = frozenset()
     task: str | None = None
     queue: str | None = None
+    text: str = ""
     older_than_s: float | None = None
     newer_than_s: float | None = None
     states: frozenset[LetterState] = frozenset({"parked"})
@@ -83,6 +85,7 @@ class Selection:
             and (not self.reasons or letter.reason in self.reasons)
             and (self.task is None or fnmatchcase(letter.name or "", self.task))
             and (self.queue is None or fnmatchcase(letter.queue or "", self.queue))
+            and (not self.text or self.text.lower() in f"{letter.id} {letter.error}".lower())
             and (self.older_than_s is None or age_s > self.older_than_s)
             and (self.newer_than_s is None or age_s < self.newer_than_s)
         )
@@ -310,10 +313,11 @@ def task_of(letter: DeadLetter) -> Task:
         raise WireError(text) from error
 
 
-def edited(letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any]) -> DeadLetter:
+def edited(letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
     """Return the letter's next revision, with these arguments, a JSON object. All other bytes of the task stay. Raises
-    `TaskArgumentError` for arguments that do not fit the task."""
-    definition.decode_args(arguments)
+    `TaskArgumentError` for arguments that do not fit the `definition`."""
+    if definition is not None:
+        definition.decode_args(arguments)
     # The JSON is not decoded and encoded again, which could change numbers beyond 64 bits.
     is_json = letter.content_type.partition(";")[0].strip().lower() != MSGPACK
     value = msgspec.Raw(arguments) if is_json else msgspec.json.decode(arguments)
@@ -366,6 +370,7 @@ class Operator:
         coord: Likewise.
         stop: Set to end after the present letter.
         tell: Gets a line for each letter that is not done, and for each long wait.
+        by: The name that a letter's history gives for the change.
     """
 
     def __init__(
@@ -378,6 +383,7 @@ class Operator:
         stop: anyio.Event | None = None,
         tell: Callable[[str], None] = lambda _: None,
         on_progress: Callable[[Tally], None] = lambda _: None,
+        by: str = BY,
     ) -> None:
         self.tally = Tally()
         self._bus = bus
@@ -386,6 +392,7 @@ class Operator:
         self._full_wait_s = full_wait_s
         self._stop = stop or anyio.Event()
         self._tell = tell
+        self._by = by
         self._on_progress = on_progress
         self._backoff = Backoff(first_s=0.2, max_s=5.0)
         self._full: set[str] = set()
@@ -534,7 +541,7 @@ class Operator:
         # The stream comes first: the index can be rebuilt from it.
         at = self.coord.clock.now()
         fate = DeadLetterFate(
-            id=entry.id, generation=entry.generation, state=state, at=at, by=BY, replayed_as=replayed_as
+            id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
         )
         try:
             await publish_fate(self._bus, fate, timeout=self._timeout_s)

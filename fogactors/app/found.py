@@ -123,10 +123,12 @@ def _check(file: BinaryIO) -> None:
 def with_found(settings: Settings) -> Settings:
     """Return settings that reach the `fogactors up` of this user, if one runs and they name no broker."""
     running = find() if settings.bus.url == settings.coord.url == MEMORY else None
-    if running is None:
-        return settings
-    bus, coord = replace(settings.bus, url=running.url), replace(settings.coord, url=running.url)
-    return replace(settings, bus=bus, coord=coord)
+    return settings if running is None else reaching(settings, running.url)
+
+
+def reaching(settings: Settings, url: str) -> Settings:
+    """Return settings that reach the `fogactors up` at this URL."""
+    return replace(settings, bus=replace(settings.bus, url=url), coord=replace(settings.coord, url=url))
 
 
 async def with_worker(settings: Settings, service: str, *, has_tasks: bool) -> Settings:

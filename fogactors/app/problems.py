@@ -279,7 +279,8 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     service, tier = place
     if not service:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
-    return shlex.join(["fogactors", "worker", f"MODULE:{service}"])  # any client may name a queue
+    option = () if tier == tiers[0] else ("--tier", tier)
+    return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # any client may name a queue
 
 
 def _is_helped(queue: QueueState, facts: Facts) -> bool:

@@ -32,7 +32,7 @@ from fogactors.core import (
 from fogactors.errors import ActorError, ConfigError
 from fogactors.journal import Journal
 from fogactors.messages import Reason
-from fogactors.roles import ROLES, ROOT, Health, HeartbeatConfig, RoleContext, up_tree
+from fogactors.roles import CONSOLE, ROLES, ROOT, Health, HeartbeatConfig, RoleContext, up_tree
 from fogactors.roles.base import with_link
 from fogactors.roles.health import OK, store_watch
 from fogactors.roles.reports import MetricsConfig, MetricsServer, Reports
@@ -112,8 +112,9 @@ class Program:
             raise ConfigError(finding.text)
         if "tier-executor" in roles:
             _check_budget(settings, tiers)
-        brings_it_up = any(ROLES[role].runs_broker for role in roles)
-        wanted = None if brings_it_up else part_for(settings, needs or roles, tiers)
+        # The console starts without a broker: it is there to say that the broker is down.
+        needs_none = CONSOLE in roles or any(ROLES[role].runs_broker for role in roles)
+        wanted = None if needs_none else part_for(settings, needs or roles, tiers)
         async with _services(settings, wanted, stop, journal) as services:
             context = role_context(settings, services, registry, urgent, request_stop, health, service)
             try:

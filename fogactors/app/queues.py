@@ -180,7 +180,7 @@ def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
     names = [each.name for each in queues]
 
     def is_folded(queue: QueueState) -> bool:
-        is_idle = (queue.is_idle or queue.is_feed) and not queue.is_paused
+        is_idle = (queue.is_idle or queue.is_feed or queue.name.startswith(_OWN)) and not queue.is_paused
         return is_idle and (queue.is_system or any(queue.name.startswith(f"{name}.") for name in names))
 
     return [each for each in queues if not is_folded(each)]
@@ -189,7 +189,7 @@ def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
 def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str, str]]) -> list[QueueState]:
     names: dict[str, set[str]] = {}
     for queue, name in consumers:
-        names.setdefault(queue, set()).add(name)
+        names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))  # our clients have two connections
     return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
 
 

@@ -48,6 +48,8 @@ DEFAULT_FILE: Final = "actors.toml"
 URL_VARIABLE: Final = "FOGACTORS_URL"
 """Names the broker and the store of a client."""
 
+CONSOLE_PORT: Final = 8460
+
 Name = Annotated[
     str,
     Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
@@ -61,6 +63,14 @@ ScheduleId = Annotated[
     Meta(pattern=r"^[a-z0-9_-]{1,50}/[A-Za-z0-9_.:@-]{1,100}\Z", description='"<service>/<name>", as in "shop/report"'),
 ]
 Sha256 = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hexadecimal digits")]
+Secret = Annotated[str, Meta(pattern=r"^(.{12,})?\Z", description="at least 12 characters")]
+PublicUrl = Annotated[
+    str,
+    Meta(
+        pattern=r"^(https?://[a-z0-9.-]+(:\d+)?(/[A-Za-z0-9._~-]+)*/?)?\Z",
+        description="a URL such as https://example.org/fog",
+    ),
+]
 
 
 def _host_name() -> str:
@@ -176,6 +186,27 @@ class ProbeSettings:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsSettings(ProbeSettings):
     interval_s: Delay = 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleSettings:
+    host: str = "127.0.0.1"
+    port: Port = CONSOLE_PORT
+    url: PublicUrl = ""
+    token: Secret = field(default="", repr=False)
+    require_login: bool = False
+    hide: tuple[str, ...] = ("*password*", "*secret*", "*token*")
+    cert_file: str = ""
+    key_file: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleUserSettings:
+    """A person who signs in to the console. Without a password they cannot."""
+
+    name: str
+    role: Literal["viewer", "operator"] = "viewer"
+    password: Secret = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -331,6 +362,8 @@ class Settings:
     probe: ProbeSettings = ProbeSettings()
     metrics: MetricsSettings = MetricsSettings()
     history: HistoryConfig = field(default_factory=HistoryConfig)
+    console: ConsoleSettings = ConsoleSettings()
+    console_users: tuple[ConsoleUserSettings, ...] = ()
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
     dlq: DlqSettings = DlqSettings()
     events: EventsSettings = EventsSettings()

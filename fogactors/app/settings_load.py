@@ -29,6 +29,8 @@ _PREFIX: Final = "FOGACTORS_"
 _IGNORED: Final = "FOGACTORS_TEST_"
 _ROW_NAME: Final = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _NO_WORD: Final = re.compile(r"[^A-Za-z0-9_]")
+SECRET_KEYS: Final = (".password", ".password_sha256", ".token")
+"""The ends of the keys whose values are never printed."""
 
 
 def wrong(source: str, key: str, text: str) -> ConfigError:
@@ -226,7 +228,7 @@ def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool =
     try:
         return msgspec.convert(given, hint, strict=not is_text)
     except msgspec.ValidationError:
-        got = "" if is_secret or key.endswith((".password", ".password_sha256")) else f", got {_shown(value)}"
+        got = "" if is_secret or key.endswith(SECRET_KEYS) else f", got {_shown(value)}"
         raise wrong(source, key, f"expected {_expected(info, given, is_text)}{got}") from None
 
 

@@ -23,7 +23,6 @@ from fogactors.coord.base import Coord
 from fogactors.coord.letters import ParkedLetter
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, CoordUnavailable
 from fogactors.messages import Beat
-from fogactors.messaging.store_client import ServedCoord
 
 CONNECT_S: Final = 3.0
 """Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
@@ -196,7 +195,7 @@ async def _read_store(
     try:
         async with clients.store("status") as coord:
             at = coord.clock.now()
-            facts = await _describe(coord, place)
+            facts = await _describe(coord, place, is_up(clients.settings))
             with suppress(CoordUnavailable):  # a replica may refuse to forget old heartbeats
                 processes = tuple(await coord.beats())
                 letters = await _read_letters(coord, known)
@@ -205,13 +204,13 @@ async def _read_store(
     return facts, at, processes, letters
 
 
-async def _describe(coord: Coord, place: str) -> StoreFacts:
+async def _describe(coord: Coord, place: str, is_of_up: bool) -> StoreFacts:
     refusal = ""
     try:
         await coord.check_writable()
     except CoordUnavailable as error:
         refusal = str(error)
-    if isinstance(coord, ServedCoord):
+    if is_of_up:
         return StoreFacts(place=place, kind=UP, refusal=refusal)
     from fogactors.coord.redis import RedisCoord  # here, for what its library costs
 

@@ -12,7 +12,7 @@ from fogactors.roles.base import HeartbeatConfig, RoleContext
 from fogactors.roles.health import Health
 from fogactors.roles.reports import ALL_ROLES
 
-__all__ = ["ROLES", "ROOT", "UP", "WORK", "Health", "HeartbeatConfig", "Role", "RoleContext", "up_tree"]
+__all__ = ["CONSOLE", "ROLES", "ROOT", "UP", "WORK", "Health", "HeartbeatConfig", "Role", "RoleContext", "up_tree"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +31,9 @@ class Role:
     runs_broker: bool = False
 
 
+CONSOLE: Final = "console"
+"""This role shows what only `app` knows, so its tree is made there."""
+
 ROLES: dict[str, Role] = {
     role.name: role
     for role in (
@@ -38,6 +41,7 @@ ROLES: dict[str, Role] = {
         Role("heartbeat", lambda context, _: (heartbeat.tree(context),), beats=True),
         Role("dlq-reaper", lambda context, _: (dlq_reaper.tree(context),)),
         Role(metrics_sink.NAME, lambda context, _: metrics_sink.trees(context)),
+        Role(CONSOLE, lambda _, __: ()),
         Role("tier-executor", lambda context, tiers: tuple(tier_executor.tree(context, tier) for tier in tiers)),
     )
 }

@@ -91,7 +91,9 @@ def test_queues_that_this_user_may_not_list_are_not_missing():
 
 def test_waiting_tasks_of_a_service_without_a_worker_name_the_command():
     [line] = with_queue("work.shop.heavy.high", 3)
-    assert line == "work.shop.heavy.high: 3 messages wait, and nobody takes them > fogactors worker MODULE:shop"
+    assert line == (
+        "work.shop.heavy.high: 3 messages wait, and nobody takes them > fogactors worker MODULE:shop --tier heavy"
+    )
 
 
 def test_waiting_tasks_of_no_service_need_an_executor_of_their_tier():

@@ -14,7 +14,7 @@ from fogactors.app.cli.control import NodeOption, WaitOption, print_replies
 from fogactors.app.program import role_context
 from fogactors.app.reach import ANSWER_S, command_roles
 from fogactors.app.services import Embedded
-from fogactors.app.settings_load import masked
+from fogactors.app.settings_load import SECRET_KEYS, masked
 from fogactors.bus import MemoryBroker
 from fogactors.core import ChildSpec, Node, SupervisorSpec
 from fogactors.errors import ConfigError
@@ -34,7 +34,7 @@ class _Row:
 
 
 def _shown(key: str, value: object) -> object:
-    if key.endswith((".password", ".password_sha256")):
+    if key.endswith(SECRET_KEYS):
         return "***" if value else ""
     return masked(value) if isinstance(value, str) else value
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from difflib import get_close_matches
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Literal, cast
 from urllib.parse import urlsplit
@@ -20,7 +21,7 @@ from fogactors.app.cli.common import Imports, Json, checked_settings, print_json
 from fogactors.app.cli.common import run as run_main
 from fogactors.app.cli.unit import OPTION, unit_file
 from fogactors.app.container import memory_limit_mb, narrow
-from fogactors.app.found import data_folder, found_at, last, runtime_file
+from fogactors.app.found import data_folder, found_at, last, reaching, runtime_file
 from fogactors.app.program import Program
 from fogactors.app.service import Service, connecting_by_themselves, find_service
 from fogactors.app.services import Embedded
@@ -35,7 +36,7 @@ from fogactors.messaging.subscriber import DRAIN_S
 from fogactors.observe.board import Board
 from fogactors.observe.log import Log
 from fogactors.observe.probe import probing
-from fogactors.roles import ROLES, UP
+from fogactors.roles import CONSOLE, ROLES, UP
 from fogactors.tasks.registry import default_registry
 
 Sync = Literal["full", "normal"]
@@ -63,6 +64,8 @@ def run(
         raise ConfigError(f"name the tier that this executor is to serve with --tier: {names}")
     if role == "metrics-sink" and settings.metrics.port == 0:
         raise ConfigError("[metrics] port is 0: name the port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
+    if role == CONSOLE and (problem := _no_console(settings)):
+        raise ConfigError(problem)
     _check_reached(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
     named = settings.tasks.service if role == "tier-executor" else ""
@@ -233,6 +236,7 @@ async def _serve(
     broker = any(ROLES[role].runs_broker for role in roles)
     # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
+    is_broker = name == "up" and settings.bus.is_embedded
     stopping = Stopping(budget_s, None if broker else events)
     async with anyio.create_task_group() as beside:
         beside.start_soon(stopping.watch_signals)
@@ -257,7 +261,8 @@ async def _serve(
                     is_reached=name == "up",
                 ) as program,
                 _messaging(service, program) if service else nullcontext(),
-                _reached_by_others(program, others) if name == "up" and program.services.is_embedded else nullcontext(),
+                _reached_by_others(program, others) if is_broker else nullcontext(settings) as reached,
+                _console(program, reached, name) if name in ("up", CONSOLE) else nullcontext(),
                 _working(program, others, stopping.event),
             ):
                 if service and service.registry.names():
@@ -330,8 +335,8 @@ async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]
 
 
 @asynccontextmanager
-async def _reached_by_others(program: Program, workers: Sequence[Service]) -> AsyncGenerator[None]:
-    """Serve the broker and the store of this process to others on this machine."""
+async def _reached_by_others(program: Program, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
+    """Serve the broker and the store of this process to others on this machine. Yields settings that reach them."""
     from fogactors.app.migrate import serving_migration  # here, because no other command needs them
     from fogactors.app.queues import serving_queues
     from fogactors.messaging.store_server import serving_store
@@ -357,7 +362,29 @@ async def _reached_by_others(program: Program, workers: Sequence[Service]) -> As
             say(f"listening on {at}; {found}")
             if not workers:
                 say("next, in another terminal: fogactors worker MODULE:NAME")
-            yield
+            yield reaching(program.settings, url)
+
+
+def _no_console(settings: Settings) -> str:
+    """Return why there can be no console; empty: there can."""
+    if not settings.console.port:
+        return "there is no console, because [console] port is 0"
+    if not all(map(find_spec, ("jinja2", "starlette", "uvicorn"))):
+        return "the console needs the extra [web]: pip install 'path/to/fogactors[web]'"
+    return ""
+
+
+@asynccontextmanager
+async def _console(program: Program, settings: Settings, name: str) -> AsyncGenerator[None]:
+    if problem := _no_console(settings):
+        say(problem)
+        yield
+        return
+    from fogactors.app.web.server import serving_console
+
+    async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
+        say(f"the console is at {url}")
+        yield
 
 
 @asynccontextmanager

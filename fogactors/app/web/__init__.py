@@ -1,0 +1,1 @@
+"""The console in the browser. It needs the extra `[web]`; begin reading at `server.py`."""

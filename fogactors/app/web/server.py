@@ -1,0 +1,157 @@
+"""The role `console`: an actor that serves the pages, beside a link to the broker.
+
+`monitor` collects what the pages show, and `index` makes the history searchable. `site` routes the requests that
+`access` lets in: to `pages`, which read, and to `actions`, which change something.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any, Final
+
+import anyio
+import uvicorn
+
+from fogactors.app.program import Program
+from fogactors.app.settings import CONSOLE_PORT, Settings
+from fogactors.app.web.access import Access
+from fogactors.app.web.monitor import Monitor
+from fogactors.app.web.site import Site
+from fogactors.bus.base import Bus
+from fogactors.coord.base import Coord
+from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
+from fogactors.errors import BusError, ConfigError
+from fogactors.roles import CONSOLE
+from fogactors.roles.base import controlled, with_link
+
+CLOSE_S: Final = 2
+"""Seconds that requests get to finish at a stop."""
+CONNECT_S: Final = 3.0
+CONNECTIONS: Final = 200
+
+
+class _Server(uvicorn.Server):
+    @contextmanager
+    def capture_signals(self) -> Generator[None]:
+        yield  # the program handles them
+
+
+class LinkStarter(Actor[Any]):
+    """An actor that adds the link to its supervisor once there is a broker: the first start of a link must succeed."""
+
+    def __init__(self, bus: Bus, link: SupervisorSpec) -> None:
+        self._bus = bus
+        self._link = link
+
+    async def run(self) -> None:
+        while not self.ctx.stop_requested:
+            with suppress(BusError):  # the pages say why
+                await self._bus.open(timeout=CONNECT_S)
+                await self.ctx.system.ref("web").ask(StartChild(self._link), timeout=self._link.start_s)
+                return
+            with anyio.move_on_after(CONNECT_S):
+                await self.ctx.wait_stop()
+
+
+class WebConsole(Actor[Any]):
+    """The web server. It does not restart with the link: it is needed most while the broker is unavailable."""
+
+    def __init__(self, settings: Settings, bus: Bus, coord: Coord, listener: socket.socket, *, is_guest: bool) -> None:
+        self._monitor = Monitor(settings, bus, coord, is_guest=is_guest)
+        self._config = settings.console
+        self._listener = listener
+
+    async def run(self) -> None:
+        try:
+            async with anyio.create_task_group() as background:
+                background.start_soon(self._monitor.run)
+                await self._serve(Site(self._monitor, background, self.ctx.emit))
+                background.cancel_scope.cancel()
+        finally:
+            with anyio.move_on_after(CLOSE_S, shield=True):
+                await self._monitor.index.close()
+        raise StopRequested
+
+    async def _serve(self, site: Site) -> None:
+        config = uvicorn.Config(
+            site.app(),
+            lifespan="off",
+            ws="none",
+            log_config=None,
+            log_level="error",
+            access_log=False,  # searches have arguments in them
+            server_header=False,
+            proxy_headers=False,
+            limit_concurrency=CONNECTIONS,
+            timeout_graceful_shutdown=CLOSE_S,
+            ssl_certfile=self._config.cert_file or None,
+            ssl_keyfile=self._config.key_file or None,
+        )
+        server = _Server(config)
+
+        async def serve() -> None:
+            # Cancelled, uvicorn would leave its port and its connections open. It ends within `CLOSE_S`.
+            with anyio.CancelScope(shield=True):
+                await server.serve([self._listener.dup()])
+
+        async with anyio.create_task_group() as serving:
+            serving.start_soon(serve)
+            try:
+                await self.ctx.wait_stop()
+            finally:
+                site.closing.set()
+                server.should_exit = True
+
+
+@asynccontextmanager
+async def serving_console(program: Program, settings: Settings, *, is_guest: bool) -> AsyncGenerator[str]:
+    """Add the console to a program, which stops it. Yields its URL.
+
+    Args:
+        settings: name the broker and the store as another process would reach them.
+        is_guest: whether it runs inside `fogactors up`, which takes a free port if the default one is in use.
+
+    Raises:
+        ConfigError: it cannot listen, its certificate cannot be used, or nobody could sign in.
+    """
+    context, config = program.context, settings.console
+    _check(settings)
+    bus = context.make_bus(CONSOLE)
+    with _listen(
+        config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
+    ) as listener:
+        web = ChildSpec(
+            id="server", factory=lambda: WebConsole(settings, bus, context.coord, listener, is_guest=is_guest)
+        )
+        link = (with_link if is_guest else controlled)(context, CONSOLE, bus)
+        starter = ChildSpec(id="starter", factory=lambda: LinkStarter(bus, link), restart="transient")
+        await program.system.start(
+            SupervisorSpec(id="web", exceeded="pause", backoff=context.backoff, children=(starter, web))
+        )
+        host = f"[{config.host}]" if ":" in config.host else config.host
+        yield config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
+
+
+def _check(settings: Settings) -> None:
+    """Check here, and not with all settings: other roles read the same file, but do not get the console's secrets."""
+    config = settings.console
+    if config.require_login and not Access(settings).has_logins:
+        raise ConfigError("[console] require_login is set, but nobody could sign in; set FOGACTORS_CONSOLE__TOKEN")
+    if config.cert_file or config.key_file:
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(config.cert_file, config.key_file or None)
+        except OSError as error:
+            raise ConfigError(f"[console] cert_file and key_file cannot be used: {error}") from error
+
+
+def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
+    """Listen on the first of these ports that is free."""
+    try:
+        return socket.create_server((host, ports[0]), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        if ports[1:]:
+            return _listen(host, ports[1:])
+        raise ConfigError(f"the console cannot listen: {error.strerror}; change [console] host or port") from error

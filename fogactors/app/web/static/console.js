@@ -1,0 +1,114 @@
+// Live updates, charts and the theme. Every page and every form also works without this script.
+"use strict";
+
+const root = document.documentElement;
+const RETRY_MS = 3000;
+
+// -- the theme; set before the first paint, so that the other one does not flash
+
+root.dataset.theme = localStorage.theme ?? "";
+
+function offerTheme(button) {
+  const system = matchMedia("(prefers-color-scheme: dark)");
+  const isDark = () => (root.dataset.theme ? root.dataset.theme === "dark" : system.matches);
+  const show = () => {
+    button.textContent = isDark() ? "Light" : "Dark";
+    drawCharts();
+  };
+  button.hidden = false;
+  button.onclick = () => {
+    localStorage.theme = root.dataset.theme = isDark() ? "light" : "dark";
+    show();
+  };
+  system.onchange = show;
+  show();
+}
+
+// -- charts
+
+const plots = new Map();
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+function drawCharts() {
+  for (const box of document.querySelectorAll("[data-chart]")) {
+    const [times, lines] = JSON.parse(box.dataset.chart);
+    const colours = [...box.parentNode.querySelectorAll("[data-line]")].map((label) => getComputedStyle(label).color);
+    const style = getComputedStyle(box);
+    const axis = { stroke: style.color, grid: { stroke: style.borderColor, width: 1 }, ticks: { show: false } };
+    const options = {
+      width: box.clientWidth,
+      height: box.clientHeight,
+      legend: { show: false },
+      cursor: { show: false },
+      scales: { y: { range: (_, __, max) => [0, max * 1.1 || 1] } },
+      axes: [
+        { ...axis, size: 26, space: 60, incrs: [60, 120, 300, 600, 1800, 3600, 7200, 21600],
+          values: (_, ticks) => ticks.map((at) => new Date(at * 1000).toISOString().slice(11, 16)) },
+        { ...axis, size: 46, space: 24, values: (_, ticks) => ticks.map(compact.format) },
+      ],
+      series: [{}, ...colours.map((stroke) => ({ stroke, width: 2, spanGaps: true, points: { show: true, size: 3, fill: stroke } }))],
+    };
+    plots.get(box)?.destroy();
+    plots.set(box, new uPlot(options, [times, ...lines.map(([, values]) => values)], box));
+  }
+}
+
+// -- live updates
+
+// Change only what differs, so that focus, scrolling and the place of a screen reader stay.
+function morph(old, fresh) {
+  if (old.isEqualNode(fresh)) return;
+  if (old.nodeName !== fresh.nodeName || old.nodeType !== Node.ELEMENT_NODE) return old.replaceWith(fresh);
+  for (const name of old.getAttributeNames()) if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  if (old.dataset.chart) return;
+  const [olds, freshes] = [[...old.childNodes], [...fresh.childNodes]];
+  freshes.forEach((child, at) => (olds[at] ? morph(olds[at], child) : old.append(child)));
+  olds.slice(freshes.length).forEach((child) => child.remove());
+}
+
+function followUpdates(button, status) {
+  let source, retry;
+  const say = (text, isError = false) => {
+    if (status.textContent !== text) status.textContent = text;
+    status.className = isError ? "badge failed" : "dim";
+  };
+  const update = (event) => {
+    // Rows must not move under a selection: a checked box would then mean another task.
+    if (document.querySelector("#live td :is(:checked, :focus-visible)") || !getSelection().isCollapsed) {
+      return say("Held while you select");
+    }
+    const page = new DOMParser().parseFromString(JSON.parse(event.data), "text/html");
+    for (const part of document.querySelectorAll("[data-live]")) morph(part, page.getElementById(part.id));
+    drawCharts();
+    say("Live");
+  };
+  const connect = () => {
+    source?.close();
+    clearTimeout(retry);
+    button.textContent = sessionStorage.paused ? "Unfreeze page" : "Freeze page";
+    // A hidden tab gives its connection back: a browser has only six for one server.
+    if (sessionStorage.paused || document.hidden) return say("Frozen");
+    source = new EventSource(location.href);
+    source.onmessage = update;
+    source.onerror = () => {
+      source.close();
+      say("Out of date; trying again", true);
+      retry = setTimeout(connect, RETRY_MS);
+    };
+  };
+  button.hidden = false;
+  button.onclick = () => {
+    sessionStorage.paused = sessionStorage.paused ? "" : "yes";
+    connect();
+  };
+  document.addEventListener("visibilitychange", connect);
+  connect();
+}
+
+addEventListener("resize", drawCharts);
+addEventListener("DOMContentLoaded", () => {
+  offerTheme(document.getElementById("theme"));
+  const pause = document.getElementById("pause");
+  if (pause) followUpdates(pause, document.getElementById("updates"));
+});

@@ -1,0 +1,51 @@
+"""The application that the console shows in these tests, and in the screenshots of the docs."""
+
+import anyio
+
+from fogactors import Context, Event, RetryPolicy, Service
+
+shop = Service("shop")
+
+
+@shop.task(name="shop.checkout")
+async def checkout(order: str, cents: int, gift: bool = False, items: list[str] | None = None) -> None:
+    """Charge an order, and announce it."""
+    await charge.submit(order, cents, card_token="tok-4242")
+    await shop.publish("order.checkout.done", {"order": order})
+
+
+@shop.task(name="shop.charge", retry=RetryPolicy(attempts=2, first_s=1.0))
+async def charge(order: str, cents: int, card_token: str) -> str:
+    """Take the money for an order."""
+    await anyio.sleep(abs(cents) % 100 / 1000)
+    if cents <= 0:
+        raise ValueError(f"cannot charge {cents} cents")
+    return f"paid by card {card_token[-4:]}"
+
+
+@shop.task(name="shop.invoice", tier="heavy")
+async def invoice(order: str) -> None:
+    """Render the invoice of an order."""
+    await anyio.sleep(0.02)
+
+
+@shop.task(name="shop.export", tier="heavy")
+async def export(month: str, ctx: Context = Context()) -> None:
+    """Export all orders of a month."""
+    ctx.progress(0.4, f"reading {month}")
+    await anyio.sleep_forever()
+
+
+@shop.task(name="shop.refund")
+async def refund(order: str) -> None:
+    """Pay an order back."""
+    raise LookupError(f"no payment for {order}")
+
+
+@shop.on("order.*.done")
+async def audit(event: Event) -> None: ...
+
+
+@shop.rpc
+async def quote(cents: int) -> int:
+    return cents + 490

@@ -1,0 +1,324 @@
+"""The console of `fogactors up`, over HTTP: its actions, its permissions, and hostile input."""
+
+from __future__ import annotations
+
+import re
+import socket
+from datetime import UTC, datetime
+from urllib.parse import quote, urlencode, urlsplit
+
+import anyio
+import anyio.to_thread
+import msgspec
+import pytest
+import pytest_asyncio
+from msgspec import Raw
+
+from fogactors.app.found import Running
+from fogactors.app.web.actions import ACTIONS
+from fogactors.bus import Message
+from fogactors.bus.amqp import AmqpBus
+from fogactors.messages import Beat, Task
+from fogactors.tasks.history import HistoryWriter
+from fogactors.wire import encode
+from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
+from tests.coord.beats import write_beat
+from tests.integration.fog import Fog, Services, store
+from tests.integration.page import free_port
+from tests.web import shop
+from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of
+
+pytestmark = pytest.mark.asyncio
+
+PAGES = (
+    "/",
+    "/tasks",
+    "/task",
+    "/queues",
+    "/workers",
+    "/letters",
+    "/letter",
+    "/messaging",
+    "/cluster",
+    "/submit",
+    "/job",
+)
+POSTS = ("/preview", "/job", "/letter", "/submit")
+KEYS = (
+    "id",
+    "q",
+    "name",
+    "queue",
+    "parent",
+    "state",
+    "reason",
+    "since",
+    "until",
+    "sort",
+    "page",
+    "window",
+    "task",
+    "next",
+)
+EVIL = "\"'></textarea><script>alert(1)</script>\x1b[2J\u202e{{7*7}}"
+USERS = f'[console_users.vera]\npassword = "{TOKEN}!"\n'
+
+
+class Up:
+    """A `fogactors up` with the shop's worker and a console."""
+
+    def __init__(self, folder) -> None:
+        self.fog = Fog(Services("", ""), folder)
+        install_shop(folder)
+        (folder / "actors.toml").write_text(USERS)
+
+    async def start(self) -> None:
+        folder = self.fog.folder
+        settings = {"RUNTIME_DIR": str(folder), "CONSOLE__TOKEN": TOKEN}
+        self.process = self.fog.start("up", "app:shop", "--data", "data", "--sync", "normal", **settings)
+        await self.process.line("worker-shop is up")
+        self.url = (await self.process.line("the console is at")).split()[-1]
+        broker = msgspec.json.decode((folder / "up.json").read_bytes(), type=Running).url
+        self.services = Services(broker, "", broker)
+
+    async def submit(self, task, *arguments):
+        async with shopping(self.services) as submitter:
+            return [(await submitter.submit(task, each)).id for each in arguments]
+
+
+@pytest.fixture(scope="module")
+def up(tmp_path_factory):
+    made = Up(tmp_path_factory.mktemp("up"))
+    try:
+        anyio.run(made.start)
+        yield made
+    finally:
+        made.fog.clean_up()
+
+
+@pytest_asyncio.fixture
+async def operator(up):
+    async with Visitor(up.url) as visitor:
+        await visitor.sign_in()
+        yield visitor
+
+
+# -- actions
+
+
+async def test_an_action_on_all_that_match_touches_only_those_of_its_preview(up, operator):
+    await up.submit(shop.refund, *(f"many-{number}" for number in range(120)), "other-1")
+    await operator.sees("/letters?q=many-", "120 found")
+    preview = await operator.post("/preview", data={"action": "purge", "scope": "all", "filter": "q=many-&page=2"})
+    assert "Purge 120 dead letters" in text_of(preview)
+    await up.submit(shop.refund, "many-late")
+    await operator.sees("/letters?q=many-", "121 found")
+    assert "Done: 120 of 120." in await operator.confirm(preview)
+    assert "many-late" in await operator.sees("/letters?q=many-", " 1 found")
+    await operator.sees("/letters?q=other-", " 1 found")
+    assert '"token"' in await up.process.line("purge dead letter")
+
+
+async def test_failed_tasks_are_replayed_by_their_argument(up, operator):
+    id_, _ = await up.submit(shop.refund, "again-1", "again-10")
+    await operator.sees("/tasks?q=again-", "failed 2")
+    await operator.sees("/letters?q=again-", "2 found")
+    assert "Done: 1 of 1." in await operator.act("replay-tasks", scope="all", filter="q=order%3Dagain-1")
+    await operator.sees(f"/task?id={id_}", "Attempt 1 of replay 1")
+
+
+async def test_a_task_in_a_paused_queue_is_found_and_cancelled(up, operator):
+    await operator.sees("/queues", "work.shop")
+    await operator.act("pause-queues", id="work.shop.heavy")
+    await operator.sees("/queues", "paused")
+    first, second = await up.submit(shop.invoice, "waits-1", "waits-2")
+    await operator.sees("/", "work.shop.heavy is paused, and 2 tasks wait")
+    await operator.sees("/tasks?q=waits-", "queued 2")
+    await operator.act("cancel", id=first)
+    await operator.act("resume-queues", scope="all")
+    await operator.sees(f"/task?id={second}", "State succeeded")
+    assert "State cancelled" in await operator.sees(f"/task?id={first}", "Not started")
+
+
+async def test_executors_are_paused_and_resumed(operator):
+    await operator.sees("/workers", "tier-executor-heavy-shop")
+    await operator.act("pause", scope="all")
+    await operator.sees("/workers", "tier-executor-heavy-shop paused")
+    assert "Done: 3 of 3." in await operator.act("resume", scope="all")
+
+
+async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up, operator):
+    (id_,) = await up.submit(shop.refund, "edit-1")
+    await operator.sees(f"/letter?id={id_}", "edit-1")
+    for args, version, error in (
+        ("[1234]", "0.0", "must be a JSON object"),
+        ('{"order": 1234}', "0.0", "argument 'order' must be str"),
+        ('{"odrer": "1234"}', "0.0", "has no argument 'odrer'"),
+        ('{"order": "1234"}', "0.7", "edited meanwhile"),
+    ):
+        page = text_of(await operator.post("/letter", data={"id": id_, "version": version, "args": args}))
+        assert error in page
+        assert args in page
+    await operator.sees(f"/letter?id={id_}", '"order": "edit-1"')
+
+
+async def test_the_history_survives_a_kill(tmp_path):
+    own = Up(tmp_path)
+    try:
+        await own.start()
+        await own.submit(shop.invoice, "kept")
+        async with Visitor(own.url) as visitor:
+            await visitor.sees("/tasks?q=kept", "succeeded 1")
+        own.process.kill9()
+        await own.start()
+        async with Visitor(own.url) as visitor:
+            await visitor.sees("/tasks?q=kept", "succeeded 1")
+            async with visitor.stream("GET", "/", headers={"accept": "text/event-stream"}):
+                assert (await own.process.stop()).code == 0
+    finally:
+        own.fog.clean_up()
+
+
+async def test_the_role_starts_without_its_servers_and_says_so(up):
+    nowhere = Services(f"amqp://127.0.0.1:{free_port()}", "", f"redis://127.0.0.1:{free_port()}")
+    async with Visitor(await start_console(up.fog, services=nowhere)) as visitor:
+        assert "refused the connection" in await visitor.sees("/", "the broker ([bus] url) cannot be reached")
+        assert {(await visitor.get(f"{page}?id=a")).status_code for page in PAGES} == {200, 404, 503}
+
+
+# -- permissions
+
+
+@pytest.mark.parametrize("login", [None, ("vera", f"{TOKEN}!"), ("vera", TOKEN), ("nobody", "")])
+async def test_only_an_operator_may_act(up, login):
+    async with Visitor(up.url) as visitor:
+        if login:
+            assert (await visitor.sign_in(*login)).is_success == login[1].endswith("!")
+        assert (await visitor.get("/tasks")).status_code == 200
+        assert {(await visitor.post(path, data={"action": "purge"})).status_code for path in POSTS} == {403}
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {},
+        {"origin": "null"},
+        {"origin": "http://evil.example"},
+        {"origin": "http://127.0.0.1:1"},
+        {"sec-fetch-site": "same-site"},
+    ],
+)
+async def test_a_forged_request_is_refused_in_spite_of_its_cookie(operator, headers):
+    del operator.headers["origin"]
+    assert {(await operator.post(path, headers=headers)).status_code for path in (*POSTS, "/logout")} == {403}
+
+
+async def test_a_cookie_is_worthless_after_signing_out(operator):
+    assert (await operator.post("/preview", data={"action": "purge"})).status_code == 200
+    await operator.post("/logout")
+    assert (await operator.post("/preview", data={"action": "purge"})).status_code == 403
+
+
+async def test_a_foreign_host_name_gets_no_page(operator):
+    assert (await operator.get("/", headers={"host": "evil.example"})).status_code == 421
+
+
+async def test_behind_a_proxy_all_links_have_the_prefix_and_reading_can_need_a_login(up):
+    settings = {"CONSOLE__URL": "http://ops.example/fog/", "CONSOLE__REQUIRE_LOGIN": "true"}
+    async with Visitor(await start_console(up.fog, services=up.services, **settings)) as visitor:
+        visitor.headers["origin"] = "http://ops.example"
+        for path in (*PAGES, "/fog/tasks"):
+            assert (await visitor.get(path)).url.path == "/fog/login"
+        page = await visitor.post("/fog/login", data={"password": TOKEN, "next": "/tasks?q=a"})
+        assert page.url.raw_path == b"/fog/tasks?q=a"
+        assert {link[:5] for link in re.findall(r'(?:href|src|action)="([^"]*)"', page.text)} == {"/fog/", "#main"}
+
+
+async def test_guessing_of_passwords_is_slowed_down(up):
+    async with Visitor(await start_console(up.fog, services=up.services)) as visitor:
+        assert [(await visitor.sign_in("", "wrong")).status_code for _ in range(11)] == [403] * 10 + [429]
+
+
+# -- hostile input
+
+
+def assert_harmless(response):
+    assert response.status_code < 500, response.url
+    assert not re.search("<script>|\x1b|\u202e|\"'>", response.text), response.url
+    assert "script-src 'self';" in response.headers["content-security-policy"]
+
+
+async def test_hostile_names_and_arguments_are_shown_as_text(up, operator):
+    ids = {"id": EVIL, "causation_id": EVIL, "traceparent": EVIL}
+    task = Task(name=EVIL, args=Raw(msgspec.json.encode({EVIL: EVIL})), created=datetime(1, 1, 1, tzinfo=UTC), **ids)
+    bus, queues = AmqpBus(up.services.amqp_url, name=EVIL), (Queue("events.evil"),)
+    await bus.open()
+    try:
+        await bus.declare(Topology(queues=queues))
+        await bus.consume(queues[0].name, print, prefetch=1)
+        await bus.publish(TASK_QUEUES, "work.shop", Message(encode(task)))
+        await bus.publish(TASK_QUEUES, "work.shop", Message(b"\xff" + EVIL.encode(), message_id="garbage"))
+        (raises,) = await up.submit(shop.refund, EVIL)
+        async with store(up.services) as coord:
+            now, history = coord.clock.now(), HistoryWriter(coord, f"{EVIL}/{EVIL}")
+            write_beat(coord, Beat(node=EVIL, role=EVIL, at=now, clock_skew_s=99), 60)
+            await coord.history.append(b"\xc1 no chunk")
+            history.add(task, EVIL, "retrying", now, now)
+            await history.write()
+        singles = [f"/{page}?id={quote(id_)}" for page in ("task", "letter") for id_ in (EVIL, raises)]
+        for path in ("/tasks", "/letters", "/queues", "/workers", "/messaging", *singles, "/letter?id=garbage", "/"):
+            await operator.sees(path, "<script>alert(1)")
+            assert_harmless(response := await operator.get(path))
+            assert response.status_code == 200
+        assert "Done: 1 of 1." in await operator.act("purge", id=quote(EVIL))
+    finally:
+        await bus.close()
+
+
+@pytest.mark.parametrize(
+    "value",
+    [EVIL, "\0", "-1", "9" * 5000, "[", b"\xff\xed\xa0\x80", "0001-01-01", "//evil.example"],
+    ids=lambda value: ascii(value)[:20],
+)
+async def test_hostile_queries_and_forms_cause_no_error_of_the_server(operator, value):
+    everything = dict.fromkeys((*KEYS, "args", "version", "filter", "arg.order", "arg.cents", "arg.items"), value)
+    for page in (*PAGES, "/login"):
+        assert_harmless(
+            await operator.get(f"{page}?{urlencode(dict.fromkeys(('id', 'task', 'next', 'window'), value))}")
+        )
+    for page, key in ((page, key) for page in ("/tasks", "/letters") for key in KEYS):
+        assert_harmless(await operator.get(f"{page}?{urlencode({key: value})}"))
+    forms = [(path, everything) for path in POSTS]
+    forms += [("/submit", {**everything, "task": "shop/shop.checkout"}), ("/login", {"password": TOKEN, "next": value})]
+    forms += [
+        ("/preview", {"action": name, "id": value, "filter": value, "scope": scope})
+        for name in ACTIONS
+        for scope in ("", "all")
+    ]
+    for path, form in forms:
+        assert_harmless(await operator.post(path, content=urlencode(form)))
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/static/../site.py",
+        "/static/%2e%2e/site.py",
+        "/static//etc/passwd",
+        "/static/%00",
+        "/static/" + "a" * 300,
+        "//x/",
+        "/%ff",
+    ],
+)
+async def test_path_tricks_find_nothing(up, path):
+    def ask():  # by hand, because an HTTP client would repair the path
+        with socket.create_connection(("127.0.0.1", urlsplit(up.url).port), timeout=30) as raw:
+            raw.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            return raw.recv(12)
+
+    assert await anyio.to_thread.run_sync(ask) == b"HTTP/1.1 404"
+
+
+async def test_an_oversized_body_is_refused(operator):
+    assert {(await operator.post(path, content=b"a" * (2**20 + 1))).status_code for path in (*POSTS, "/login")} == {413}

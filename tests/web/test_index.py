@@ -1,0 +1,116 @@
+"""The search in the history, and the values that it hides."""
+
+from datetime import UTC, datetime
+
+import msgspec
+import pytest
+
+from fogactors.app.web.hiding import Hider
+from fogactors.app.web.index import Index, TaskFilter
+from fogactors.coord.history import Page
+from fogactors.messages import ErrorInfo
+from fogactors.tasks.history import Record
+
+NOW = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()
+POSITION = int(NOW * 1e6)
+HIDER = Hider(("*password*", "bank.*:*", "shop.pay:card"))
+
+
+def record(id_, state="succeeded", ago_s=0.0, run_s=0.0, **changes) -> Record:
+    at, started = (datetime.fromtimestamp(NOW - each, UTC) for each in (ago_s, ago_s + run_s))
+    plain = Record(
+        id_, "shop.pay", "q", b"{}", 0, 1, started, None, None, None, "n/light", state, at, started, b"", None
+    )
+    return msgspec.structs.replace(plain, **changes)
+
+
+@pytest.fixture
+def index():
+    made = Index(HIDER)
+    yield made
+    made._db.close()
+
+
+async def add(index, *records, first=POSITION):
+    await index.add(Page(first, [(max(POSITION, index.position + 1), msgspec.msgpack.encode(records))]), NOW)
+
+
+async def states(index, **wanted):
+    return {row["id"]: row["state"] for row in await index.search(TaskFilter(**wanted), NOW)}
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("wanted", "ids"),
+    [
+        ({"q": "n=7"}, "a"),
+        ({"q": "7"}, "ab"),
+        ({"q": "shop -timeout"}, "a"),
+        ({"q": "%"}, "c"),
+        ({"q": "hunter"}, ""),
+        ({"name": "mail.*"}, "c"),
+        ({"state": "failed"}, "b"),
+        ({"since": "5m"}, "ab"),
+        ({"until": "2030-01-01 11:59"}, "bc"),
+        ({"sort": "longest"}, "bca"),
+    ],
+)
+async def test_a_filter_finds_its_tasks(index, wanted, ids):
+    await add(
+        index,
+        record("a", args=b'{"n": 7, "password": "hunter"}'),
+        record("b", "failed", 100, 9, args=b'{"n":70}', error=ErrorInfo(type="Timeout")),
+        record("c", "succeeded", 1000, 1, name="mail.send", args=b'{"text":"5%"}'),
+    )
+    assert "".join(await states(index, **wanted)) == ids
+
+
+@pytest.mark.asyncio
+async def test_late_records_do_not_undo_an_end_but_a_replay_does(index):
+    await add(index, record("a", "failed", 5), record("b", "failed", 5))
+    await add(index, record("a", "queued"), record("a", "running"), record("b", "running", generation=1))
+    assert await states(index) == {"a": "failed", "b": "running"}
+
+
+@pytest.mark.asyncio
+async def test_a_repeated_chunk_counts_once(index):
+    for _ in range(2):
+        await add(index, record("a"))
+    assert [row["succeeded"] for row in await index.totals(0)] == [1]
+
+
+@pytest.mark.asyncio
+async def test_tasks_leave_the_index_when_the_log_drops_them(index):
+    await add(index, record("old"))
+    await add(index, record("new"), first=POSITION + 1)
+    assert (list(await states(index)), await index.attempts("old")) == (["new"], [])
+
+
+@pytest.mark.asyncio
+async def test_a_task_with_a_lost_record_does_not_run_or_wait_for_ever(index):
+    await add(index, record("runs", "running", 60), record("killed", "running", 60), record("new", "running"))
+    await add(index, record("waits", "queued", 60, queue="long"), record("left", "queued", 60))
+    await index.compare(NOW, running=["runs"], crowded=[], empty=["q"])
+    assert set(await states(index, state="unknown")) == {"killed", "left"}
+
+
+@pytest.mark.parametrize(
+    ("task", "raw", "shown"),
+    [
+        ("t", b'{"a":[{"Old_Password":{"x":1}}],"card":1e400}', '{"a":[{"Old_Password":"(hidden)"}],"card":1e400}'),
+        ("t", rb'{"p\u0061ssword":"x"}', '{"password":"(hidden)"}'),
+        ("t", b'{"a":"\\"","password":"cut of', '{"a":"\\"","password":"(hidden)"'),
+        ("shop.pay", b'{"card":1,"n":2}', '{"card":"(hidden)","n":2}'),
+        ("bank.send", b'{"to":"x"}', '{"to":"(hidden)"}'),
+        ("bank.send", b'"a result"', '"(hidden)"'),
+    ],
+)
+def test_values_are_hidden_by_key_and_by_task(task, raw, shown):
+    assert HIDER.shown(task, raw) == shown
+
+
+def test_an_edit_keeps_a_hidden_value_and_cannot_move_it_into_view():
+    old = b'{"n":1,"user":{"password":"x"}}'
+    assert HIDER.restored("t", b'{"n":2,"user":{"password":"(hidden)"}}', old) == old.replace(b"1", b"2")
+    with pytest.raises(ValueError, match="no hidden value at 'n'"):
+        HIDER.restored("t", b'{"n":"(hidden)"}', old)
