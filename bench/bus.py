@@ -11,8 +11,8 @@ process's own: on a small machine the broker's share decides the rate, and only 
 * publish: persistent, mandatory, confirmed one by one; so many at a time.
 * submit: the same by a `Submitter`, which makes the whole message of a task.
 * drain: the queue is full at the start; the same prefetch, each message acked when it is done. The executor does all
-  that a task needs: it chooses, runs an `async` function, records the result, acks. With the feed it also sends the
-  result to `results.topic`; `in threads` runs a plain function.
+  that a task needs: it chooses, runs an `async` function, records the result and the history, acks. With the feed it
+  also sends the result to `results.topic`; `in threads` runs a plain function.
 """
 
 from __future__ import annotations
@@ -219,9 +219,15 @@ async def drain_bus(bus: AmqpBus, count: int) -> Figure:
     return figure
 
 
-async def drain_executor(bus: AmqpBus, coord: Coord, count: int, *, feed: bool) -> Figure:
+async def drain_executor(bus: AmqpBus, coord: Coord, count: int, *, feed: bool, history: bool = True) -> Figure:
     config = ExecutorConfig(
-        node="bench", tier=TIER, look_ahead=PREFETCH - PREFETCH // 2, help_after_s=3600, result_ttl_s=60, feed=feed
+        node="bench",
+        tier=TIER,
+        look_ahead=PREFETCH - PREFETCH // 2,
+        help_after_s=3600,
+        result_ttl_s=60,
+        feed=feed,
+        history=history,
     )
     async with ActorSystem() as system:
 

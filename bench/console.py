@@ -1,0 +1,79 @@
+"""Measure the console after 100,000 tasks, of which 10,000 are dead letters: first paint in Chromium, and memory.
+
+.venv/bin/python -m tests.services run -- .venv/bin/python bench/console.py
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import anyio
+import psutil
+
+from tests.integration.conftest import VARIABLES
+from tests.integration.fog import Fog, Services, apply_topology, connected, own_vhost, until
+from tests.web import shop
+from tests.web.support import Visitor, browsing, shopping, start_console, start_worker
+
+TASKS, BATCH = 100_000, 5000
+PAINT = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
+
+
+async def run_tasks(fog: Fog) -> str:
+    """Run the tasks, and return the id of one that failed."""
+    await fog.role("dlq-reaper")
+    await start_worker(fog, "--concurrency", "200", "--tier", "light")
+    async with shopping(fog.services) as submitter, connected(fog.services) as bus:
+        for first in range(0, TASKS, BATCH):
+            handles = await submitter.submit_many(
+                shop.charge.call(f"order-{n}", 100, "tok") if n % 10 else shop.refund.call(f"order-{n}")
+                for n in range(first, first + BATCH)
+            )
+            await handles[-1].result(timeout=120)
+
+        async def is_reaped() -> bool:
+            return not (await bus.inspect("dlq")).ready
+
+        await until(is_reaped, "all dead letters", 600)
+    return handles[0].id
+
+
+async def main(fog: Fog) -> None:
+    await apply_topology(fog.services)
+    id_ = await run_tasks(fog)
+    url, began = await start_console(fog), time.monotonic()
+    (process,) = (each for each in psutil.Process().children() if each.cmdline()[-1] == "console")
+    async with Visitor(url) as visitor:
+        await visitor.sees(f"/task?id={id_}", "Attempt 1")
+        print(f"a new console has read the history after {time.monotonic() - began:.1f} s")
+        await visitor.sees("/tasks", "all 100,000 succeeded 90,000 failed 10,000")
+        await visitor.sees("/", "10,000 dead letters")
+    lists = ("/tasks", "/tasks?q=order%3Dorder-7", "/tasks?sort=longest", "/letters", "/letters?q=order-70")
+    async with browsing(url) as page:
+        await page.goto("/login")  # the start of Chromium does not count
+        for path in (
+            "/",
+            *lists,
+            f"/task?id={id_}",
+            f"/letter?id={id_}",
+            "/queues",
+            "/workers",
+            "/messaging",
+            "/submit",
+        ):
+            await page.goto(path)
+            while (painted_ms := await page.evaluate(PAINT)) is None:  # noqa: ASYNC110
+                await anyio.sleep(0.05)
+            print(f"{painted_ms:6.0f} ms  {process.memory_info().rss / 1e6:4.0f} MB  {path}")
+
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as folder, own_vhost(Services(*(os.environ[name] for name in VARIABLES))) as services:
+        commands = Fog(services, Path(folder))
+        try:
+            anyio.run(main, commands)
+        finally:
+            commands.clean_up()
