@@ -60,7 +60,7 @@ def needs_of(stack: Stack) -> list[Need]:
                 constraints=tuple(constraints.split(" and ")) if constraints else (),
                 memory_mb=stack.memory_mb(service),
                 ports=tuple(stack.ports.get(service, ())),
-                pinned=any(each["type"] == "volume" for each in volumes),
+                pinned=any(each["type"] == "volume" and "source" in each for each in volumes),
                 broker=service in stack.brokers,
             )
         )

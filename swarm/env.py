@@ -30,9 +30,10 @@ PASSWORDS: Final[Mapping[str, str]] = {
     "FOG_REAPER_PASS": "reaper_password",
     "FOG_METRICS_PASS": "metrics_password",
     "FOG_SUBMITTER_PASS": "submitter_password",
+    "FOG_CONSOLE_TOKEN": "console_token",
 }
-"""Variable to the secret's key, which is also the name of its file in containers. The last five are new: each role has
-its own user."""
+"""Variable to the secret's key, which is also the name of its file in containers. Those with `FOG_` are new: each role
+has its own user."""
 
 LOGINS: Final[Mapping[str, str]] = {
     "MQ_ADMIN_USER": "admin",

@@ -1,5 +1,6 @@
 # The fogactors stack: three brokers that form and heal one cluster, Redis, executors of three tiers, the reaper of dead
-# letters and the sink of metrics. `make up` deploys it; docs/swarm.md says what the hosts need and what the variables are.
+# letters, the sink of metrics and the console. `make up` deploys it; docs/swarm.md says what the hosts need and what the
+# variables are.
 #
 # Overrides, each a file that `make up` adds: tls.yml (FOG_TLS=on), encrypted.yml (FOG_NETWORK_ENCRYPTED=on).
 version: "3.9"
@@ -257,6 +258,30 @@ services:
       placement: {constraints: [node.role == manager]}
       resources: {limits: {memory: 256M, pids: 256}}
 
+  console: # on 8460 of the manager that runs it; sign in with FOG_CONSOLE_TOKEN
+    <<: *roles
+    hostname: console
+    command: [run, console]
+    secrets:
+      - {source: operator_password, uid: "10001", gid: "10001", mode: 0400}
+      - {source: console_token, uid: "10001", gid: "10001", mode: 0400}
+    ports: [{target: 8460, published: 8460, mode: host}]
+    volumes:
+      - {type: volume, target: /var/tmp} # for its search index, which is too large for memory
+      - *tmp
+    environment:
+      <<: *where
+      FOGACTORS_NODE__USER: operator
+      FOGACTORS_USERS__OPERATOR__PASSWORD_FILE: /run/secrets/operator_password
+      FOGACTORS_CONSOLE__HOST: 0.0.0.0
+      FOGACTORS_CONSOLE__REQUIRE_LOGIN: "true"
+      FOGACTORS_CONSOLE__TOKEN_FILE: /run/secrets/console_token
+    deploy:
+      <<: [*restart, *update]
+      endpoint_mode: dnsrr
+      placement: {constraints: [node.role == manager]}
+      resources: {limits: {memory: 256M, pids: 256}}
+
 networks:
   # For what the brokers tell each other; only they are on it. Docker finds their names on both networks and takes the first:
   # by name, and those that are `internal` last. So this one must stay first, and cannot be internal.
@@ -305,3 +330,4 @@ secrets:
   metrics_password_sha256: {external: true, name: "${FOG_SECRET_METRICS_PASSWORD_SHA256:-fog_metrics_password_sha256}"}
   submitter_password_sha256: {external: true, name: "${FOG_SECRET_SUBMITTER_PASSWORD_SHA256:-fog_submitter_password_sha256}"}
   redis_password: {external: true, name: "${FOG_SECRET_REDIS_PASSWORD:-fog_redis_password}"}
+  console_token: {external: true, name: "${FOG_SECRET_CONSOLE_TOKEN:-fog_console_token}"}

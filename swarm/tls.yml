@@ -1,5 +1,6 @@
-# FOG_TLS=on: clients, the management UI and Redis speak TLS and nothing else, with certificates of the private CA that `make
-# certs` makes. Between the brokers it is the network's encryption, see encrypted.yml. FOG_MANAGEMENT_PORT is 15671 then.
+# FOG_TLS=on: clients, the management UI, the console and Redis speak TLS and nothing else, with certificates of the private
+# CA that `make certs` makes. Between the brokers it is the network's encryption, see encrypted.yml.
+# FOG_MANAGEMENT_PORT is 15671 then.
 version: "3.9"
 
 x-environment: &environment
@@ -45,6 +46,15 @@ services:
   fog-node-3: *role
   dlq-reaper: *role
   metrics-sink: *role
+  console:
+    environment:
+      <<: *environment
+      FOGACTORS_CONSOLE__CERT_FILE: /run/secrets/tls_cert
+      FOGACTORS_CONSOLE__KEY_FILE: /run/secrets/tls_key
+    secrets:
+      - {source: tls_ca, uid: "10001", gid: "10001", mode: 0400}
+      - {source: tls_cert, uid: "10001", gid: "10001", mode: 0400}
+      - {source: tls_key, uid: "10001", gid: "10001", mode: 0400}
 
 configs:
   listeners_conf: {file: ../images/rabbitmq/listeners-tls.conf, name: "fog_listeners_conf_tls_${FOG_CONFIG_LISTENERS_CONF:-0}"}

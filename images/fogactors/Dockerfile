@@ -7,7 +7,7 @@ COPY constraints.txt fogactors-*.whl /tmp/fogactors/
 RUN set -eu \
  && python3 -m venv /opt/fogactors \
  && /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir \
-        -c /tmp/fogactors/constraints.txt /tmp/fogactors/fogactors-*.whl \
+        -c /tmp/fogactors/constraints.txt "$(echo /tmp/fogactors/fogactors-*.whl)[web]" \
  && rm -rf /tmp/fogactors \
  && mkdir -p /srv/fogactors
 
@@ -23,7 +23,7 @@ ENV PATH=/opt/fogactors/bin:${PATH} \
     FOGACTORS_PROBE__PORT=9101
 
 LABEL org.opencontainers.image.title="fogactors" \
-      org.opencontainers.image.description="Executors, the reaper of dead letters, the sink of metrics, and the command" \
+      org.opencontainers.image.description="Executors, the reaper of dead letters, the sink of metrics, the console, and the command" \
       org.opencontainers.image.licenses="Apache-2.0"
 
 # Modules and actors.toml are looked for here.

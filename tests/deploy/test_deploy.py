@@ -54,7 +54,8 @@ def test_deploy_makes_secrets_and_hands_docker_the_files_and_variables_but_no_pa
     (call,) = client.calls("stack deploy")
     assert call.words == ["stack", "deploy", "--with-registry-auth", "-c", STACK, "fog"]
     made = {call.words[-2]: call.stdin for call in client.calls("secret create")}
-    hashes = {hashlib.sha256(env[name].encode()).hexdigest() for name in env.keys() - {"REDIS_PASS", COOKIE}}
+    of_users = env.keys() - {"REDIS_PASS", COOKIE, "FOG_CONSOLE_TOKEN"}
+    hashes = {hashlib.sha256(env[name].encode()).hexdigest() for name in of_users}
     assert sorted(made.values()) == sorted([*env.values(), *hashes])
     names = {name: value for name, value in call.environment.items() if name.startswith("FOG_SECRET_")}
     assert set(names.values()) == set(made)
@@ -95,7 +96,7 @@ def test_deploy_adds_passwords_that_the_file_lacks(fog, client):
     Path(".env").write_text("REDIS_PASS=kX9-w2-0123456789\n")
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
-    assert err.startswith(".env: 10 passwords were missing and have been added: RABBITMQ_ERLANG_COOKIE, ")
+    assert err.startswith(".env: 11 passwords were missing and have been added: RABBITMQ_ERLANG_COOKIE, ")
     assert set(read_env(Path(".env"))) == set(PASSWORDS)
 
 

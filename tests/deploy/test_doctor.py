@@ -224,9 +224,9 @@ STACK = ("--file", str(ROOT / "swarm/stack.yml"))
 
 def test_the_command_finds_nothing_wrong(fog, swarm):
     code, out, _ = fog("doctor", *STACK)
-    assert (code, out) == (0, "5 nodes, 9 services: no errors, no warnings\n")
+    assert (code, out) == (0, "5 nodes, 10 services: no errors, no warnings\n")
     [made] = swarm.calls("service create")
-    assert set(made.words[-4:]) == {"9464", "15672", "15673", "15674"}
+    assert set(made.words[-5:]) == {"8460", "9464", "15672", "15673", "15674"}
 
 
 def test_management_pages_in_plain_text_are_a_warning(fog, swarm):

@@ -92,7 +92,7 @@ def test_the_command_fills_the_file_and_shows_no_value(fog, client):
     values = read_env(Path(".env"))
     assert set(values) == set(PASSWORDS)
     assert values["MQ_ADMIN_PASS"] == GUESSED
-    assert out.startswith(".env: 10 made, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
+    assert out.startswith(".env: 11 made, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
     assert "MQ_ADMIN_PASS is a placeholder" in out
     code, out, _ = fog("secrets", "--json", "--renew", "MQ_ADMIN_PASS")
     assert code == 0
@@ -109,7 +109,7 @@ def test_the_command_works_before_there_is_a_swarm(fog, client):
     client.on("secret ls", err="This node is not a swarm manager.", code=1)
     code, out, err = fog("secrets")
     assert code == 0
-    assert "11 made, 0 kept" in out
+    assert "12 made, 0 kept" in out
     assert err.startswith(
         "no swarm was asked which secrets it has: docker secret ls --format ended with 1: This node is"
     )

@@ -97,10 +97,10 @@ def test_a_role_exists_and_knows_its_own_password_only(name):
     service = SERVICES[name]
     user = service["environment"]["FOGACTORS_NODE__USER"]
     [settings] = [each for each in DEFAULT_USERS if each.name == user]
-    assert ROLE_OF[name] in settings.roles
+    assert ("operator" if name == "console" else ROLE_OF[name]) in settings.roles
     if "--tier" in service["command"]:
         assert settings.tiers == (service["command"][-1],)
-    assert secret_names(service) == {f"{user}_password"}
+    assert secret_names(service) == {f"{user}_password"} | ({"console_token"} if name == "console" else set())
     assert passwords_by_env(service) == {user: f"/run/secrets/{user}_password"}
 
 
@@ -151,7 +151,7 @@ def test_tls_is_for_all_and_only_servers_have_the_key():
         environment = service["environment"]
         assert environment["FOGACTORS_TLS__ENABLED"] == "true"
         assert environment["FOGACTORS_TLS__CA_FILE"] == "/run/secrets/tls_ca"
-        assert ("tls_key" in secret_names(service)) == (name in (*BROKERS, "redis"))
+        assert ("tls_key" in secret_names(service)) == (name in (*BROKERS, "redis", "console"))
         uids = {each["uid"] for each in SERVICES[name]["secrets"]}
         assert {each["uid"] for each in service["secrets"]} == uids
         assert "ports" not in service  # Swarm would add them to those that there are

@@ -13,11 +13,12 @@ import ssl
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
+from fogactors.app.settings import CONSOLE_PORT
 from swarm.env import PASSWORDS
 from tests.swarm.hosts import REGISTRY, Engine
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES, ROOT
@@ -143,6 +144,18 @@ class Stack:
             finally:
                 connection.close()
         raise SwarmFailed(f"no broker answers /api{path}")
+
+    def console(self, path: str, token: str = "") -> str:
+        """Sign in to the console and return a page; empty if it refuses or does not answer."""
+        for host in self.hosts_of("console"):
+            with closing(self._connection(self.bed.hosts[host].address, CONSOLE_PORT)) as connection, suppress(OSError):
+                form = urlencode({"password": token or self.passwords["console_token"]})
+                connection.request("POST", "/login", form, {"Sec-Fetch-Site": "same-origin"})
+                login = connection.getresponse()
+                login.read()
+                connection.request("GET", path, headers={"Cookie": login.getheader("Set-Cookie", "").partition(";")[0]})
+                return connection.getresponse().read().decode()
+        return ""
 
     def _connection(self, address: str, port: int) -> http.client.HTTPConnection:
         if not self.tls:

@@ -59,6 +59,13 @@ def test_a_cold_start_is_whole_in_three_minutes(stack: Stack) -> None:
     assert failover.missed(figures, must) == {}
 
 
+def test_the_console_shows_the_cluster_and_its_executors_after_a_login(stack: Stack) -> None:
+    assert stack.console("/cluster", token="wrong") == ""
+    for path, text in (("/cluster", ">leader</span>"), ("/workers", "tier-executor-heavy</a>")):
+        wait_for(f"{text} on {path}", lambda: text in stack.console(path), timeout=60)  # noqa: B023
+    assert "Cannot update" not in stack.console("/tasks")
+
+
 def test_two_tasks_that_fill_their_tier_run_at_once_and_the_kernel_kills_none(stack: Stack) -> None:
     share_mb = {tier.name: tier.memory_mb // tier.slots for tier in Settings().tiers}["heavy"]
     args = json.dumps({"mb": share_mb - WORKER_MB, "folder": "/tmp/fill", "together": 2})
