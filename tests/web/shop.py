@@ -42,6 +42,12 @@ async def refund(order: str) -> None:
     raise LookupError(f"no payment for {order}")
 
 
+@shop.every("30 2 29 2 *", tz="Europe/Berlin")
+@shop.task(name="shop.report")
+async def report() -> None:
+    """Sum up the sales of a leap year."""
+
+
 @shop.on("order.*.done")
 async def audit(event: Event) -> None: ...
 

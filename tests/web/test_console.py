@@ -38,6 +38,7 @@ PAGES = (
     "/workers",
     "/letters",
     "/letter",
+    "/schedules",
     "/messaging",
     "/cluster",
     "/submit",
@@ -145,6 +146,15 @@ async def test_executors_are_paused_and_resumed(operator):
     await operator.act("pause", scope="all")
     await operator.sees("/workers", "tier-executor-heavy-shop paused")
     assert "Done: 3 of 3." in await operator.act("resume", scope="all")
+
+
+async def test_a_schedule_is_paused_run_by_hand_and_resumed(operator):
+    await operator.sees("/schedules", "-02-29 01:30:00")
+    await operator.act("pause-schedules", id="shop/report")
+    await operator.act("run-schedules", scope="all")
+    assert "Berlin paused" in await operator.sees("/schedules", "succeeded")
+    await operator.act("resume-schedules", id="shop/report")
+    await operator.sees("/schedules", "-02-29 01:30:00")
 
 
 async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up, operator):

@@ -199,6 +199,7 @@ async def look_around(page, submitter):
     await expect(page.get_by_role("row", name="tier-executor-heavy-shop full")).to_be_visible()
     await inspect(page, "workers")
     for link, name, text in (
+        ("Schedules", "schedules", "Europe/Berlin"),
         ("Events and calls", "messaging", "shop.quote"),
         ("Cluster", "cluster", "RabbitMQ 4.3"),
         ("Submit", "signatures", "Pay an order back."),

@@ -21,11 +21,12 @@ from fogactors.app.web.index import ENDS, FAILURES, STATES, TaskFilter
 from fogactors.app.web.monitor import LetterFilter, Monitor
 from fogactors.app.web.pages import Query, parsed
 from fogactors.calls import BAD_VALUE, reason
-from fogactors.errors import ConfigError, FogError, leaves
+from fogactors.errors import ConfigError, FogError, ScheduleError, leaves
 from fogactors.messages import PRIORITIES, Command
 from fogactors.tasks.client import Submitter
 from fogactors.tasks.inspection import Kind, Parameter
 from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.schedules.manage import ScheduleClient
 
 SHOWN: Final = 20
 """Ids in a preview, and notes in a report."""
@@ -133,6 +134,17 @@ async def _command(command: Command, monitor: Monitor, job: Job, ids: Sequence[s
             job.note(f"{id_}: {replies[0].error if replies else 'it did not answer'}")
 
 
+async def _on_schedules(
+    act: Callable[[ScheduleClient, str], Awaitable[object]], monitor: Monitor, job: Job, ids: Sequence[str]
+) -> None:
+    for id_ in ids:
+        try:
+            await act(ScheduleClient(monitor.coord), id_)
+            job.done += 1
+        except ScheduleError as error:
+            job.note(str(error))
+
+
 async def _tasks(states: Sequence[str], monitor: Monitor, query: Query) -> list[str]:
     return await monitor.index.ids(parsed(query, TaskFilter), monitor.now(), states)
 
@@ -148,6 +160,10 @@ async def _queues(monitor: Monitor, _: Query) -> list[str]:
 
 async def _executors(monitor: Monitor, _: Query) -> list[str]:
     return list(dict.fromkeys(f"{node}/{role}" for node, role, _ in monitor.executors))
+
+
+async def _schedules(monitor: Monitor, _: Query) -> list[str]:
+    return await ScheduleClient(monitor.coord).ids()
 
 
 _OPEN: Final = [state for state in STATES if state not in ENDS]
@@ -194,6 +210,30 @@ ACTIONS: Final = {
     ),
     "resume": Action(
         "Resume", "executor", "They take tasks again.", "/workers", partial(_command, "resume"), _executors
+    ),
+    "run-schedules": Action(
+        "Run",
+        "schedule",
+        "Each gets one extra run now.",
+        "/schedules",
+        partial(_on_schedules, ScheduleClient.run),
+        _schedules,
+    ),
+    "pause-schedules": Action(
+        "Pause",
+        "schedule",
+        "Due times get no runs until a resume.",
+        "/schedules",
+        partial(_on_schedules, ScheduleClient.pause),
+        _schedules,
+    ),
+    "resume-schedules": Action(
+        "Resume",
+        "schedule",
+        "Each goes on with its next due time.",
+        "/schedules",
+        partial(_on_schedules, ScheduleClient.resume),
+        _schedules,
     ),
 }
 

@@ -83,7 +83,13 @@ sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 
 
-class TaskFilter(Struct, frozen=True, omit_defaults=True):
+class Paged(Struct, frozen=True, omit_defaults=True):
+    """The query of a link to one page of a list."""
+
+    page: Annotated[int, Meta(ge=1, le=10_000)] = 1
+
+
+class TaskFilter(Paged, frozen=True):
     """A search for tasks, as the query of a link has it.
 
     Attributes:
@@ -101,7 +107,6 @@ class TaskFilter(Struct, frozen=True, omit_defaults=True):
     since: Text = ""
     until: Text = ""
     sort: Literal["newest", "oldest", "longest"] = "newest"
-    page: Annotated[int, Meta(ge=1, le=1_000_000)] = 1
 
     def where(self, now: float) -> tuple[str, list[Any]]:
         """Return the condition in SQL and its values. Raises `ConfigError` for an invalid time."""

@@ -8,11 +8,10 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import anyio
 import msgspec
-from msgspec import Meta, Struct
 
 from fogactors.app.dlq import Selection, find
 from fogactors.app.queues import QueueState
@@ -21,7 +20,7 @@ from fogactors.app.settings import Settings
 from fogactors.app.status import Facts, read_facts
 from fogactors.app.web.formats import moment
 from fogactors.app.web.hiding import Hider
-from fogactors.app.web.index import BUCKET_S, ROWS, TOTALS_S, Index
+from fogactors.app.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.bus.base import Bus
 from fogactors.calls import BAD_VALUE
 from fogactors.coord.base import CLUSTER_MASTER, Coord
@@ -43,7 +42,7 @@ CHARTED: Final = 5
 """The longest queues, whose lengths are kept for the chart."""
 
 
-class LetterFilter(Struct, frozen=True, omit_defaults=True):
+class LetterFilter(Paged, frozen=True):
     """A search for dead letters, as the query of a link has it. `q`: text in the id or in the error."""
 
     q: Text = ""
@@ -52,7 +51,6 @@ class LetterFilter(Struct, frozen=True, omit_defaults=True):
     reason: Literal["", Reason] = ""
     state: Literal["parked", "replayed"] = "parked"
     since: Text = ""
-    page: Annotated[int, Meta(ge=1, le=1000)] = 1
 
     def selection(self, now: float) -> Selection:
         """Return the same as a `Selection`. Raises `ConfigError` for an invalid time."""

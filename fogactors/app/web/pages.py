@@ -13,10 +13,11 @@ from starlette.exceptions import HTTPException
 from fogactors.app.dlq import Operator, task_of
 from fogactors.app.queues import unfolded
 from fogactors.app.web.charts import charts_of
-from fogactors.app.web.index import ENDS, TaskFilter
+from fogactors.app.web.index import ENDS, ROWS, Paged, TaskFilter
 from fogactors.app.web.monitor import LetterFilter, Monitor
 from fogactors.errors import ConfigError, CoordError, WireError
 from fogactors.messages import Reason
+from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
 
 T = TypeVar("T")
@@ -113,6 +114,12 @@ async def letter(monitor: Monitor, query: Query) -> Values:
         if found.content_type.startswith("application/json"):  # values cannot be hidden in other formats
             values["body"] = monitor.hider.shown(found.name or "", found.body[:BODY_BYTES])
     return values
+
+
+async def schedules(monitor: Monitor, query: Query) -> Values:
+    wanted, client = parsed(query, Paged), ScheduleClient(monitor.coord)
+    ids = await client.ids()
+    return {"filter": wanted, "total": len(ids), "rows": await client.get(ids[(wanted.page - 1) * ROWS :][:ROWS])}
 
 
 async def messaging(monitor: Monitor, _: Query) -> Values:

@@ -94,7 +94,7 @@ class Site:
         """Return the application, behind its guard."""
         views: list[View] = [
             *(pages.tasks, pages.task, pages.queues, pages.workers, pages.letters, pages.letter),
-            *(pages.messaging, pages.cluster, pages.submit, self.job, self.login),
+            *(pages.schedules, pages.messaging, pages.cluster, pages.submit, self.job, self.login),
         ]
         posts = {
             "/logout": self._sign_out,

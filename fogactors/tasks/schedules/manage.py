@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from datetime import datetime
 from typing import Final, TypeVar
@@ -85,14 +85,22 @@ class ScheduleClient:
         self._coord = coord
         self._now = now or coord.clock.now
 
-    async def list(self, service: str = "") -> list[ScheduleStatus]:
-        """Return the schedules of one service, by default of all, sorted by id."""
-        store, found = self._coord.schedules, list[ScheduleStatus]()
+    async def ids(self, service: str = "") -> list[str]:
+        """Return the ids of the schedules of one service, by default of all, sorted."""
+        store, found = self._coord.schedules, list[str]()
         after = prefix = f"{service}/" if service else ""
         while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix)]:
-            found += [ScheduleStatus.of(schedule) for each in ids if (schedule := await store.get(each))]
+            found += ids
             after = ids[-1]
         return found
+
+    async def get(self, ids: Iterable[str]) -> list[ScheduleStatus]:
+        """Return those of these schedules that exist."""
+        return [ScheduleStatus.of(schedule) for each in ids if (schedule := await self._coord.schedules.get(each))]
+
+    async def list(self, service: str = "") -> list[ScheduleStatus]:
+        """Return the schedules of one service, by default of all, sorted by id."""
+        return await self.get(await self.ids(service))
 
     async def run(self, schedule_id: str) -> str:
         """Ask for an extra run, also of a paused schedule, and return the id of its task.
