@@ -138,7 +138,8 @@ def _holds_nan(value: Any) -> bool:
     with suppress(OverflowError):  # MessagePack has no integers of more than 64 bits
         if not _MAYBE_NAN.search(_pack(value)):
             return False
-    return _has_nan(msgspec.to_builtins(value, enc_hook=_to_wire))
+    # A `Raw` is JSON already, and `to_builtins` does not know it.
+    return _has_nan(msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each)))
 
 
 def _has_nan(value: Any) -> bool:

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import msgspec
 import pytest
+from msgspec import Raw
 
 from fogactors.coord import Coord, done_channel
 from fogactors.errors import CoordUnavailable, LeaseLost
@@ -71,6 +72,13 @@ async def test_a_result_is_returned_unchanged(coord, other, given):
 
 async def test_unknown_result_is_none(coord):
     assert await coord.result("me-404") is None
+
+
+async def test_a_result_is_recorded_although_its_bytes_look_like_nan(coord):
+    # In MessagePack this number has the first bytes of a NaN. So does the time of about one result in a million.
+    at = datetime(2030, 1, 1, tzinfo=UTC)
+    ended = TaskResult(task_id="a-1", name="a", state="succeeded", value=Raw(b"null"), attempts=0xCB7FF8, finished=at)
+    assert await coord.record(ended) == "recorded"
 
 
 async def test_first_result_stays(coord, other):
