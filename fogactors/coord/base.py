@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, Protocol, runtime_checkable
 
 from fogactors.coord.clock import Clock
+from fogactors.coord.flows import FlowStore
 from fogactors.coord.history import History
 from fogactors.coord.letters import LetterIndex
 from fogactors.coord.limits import Limits
@@ -192,6 +193,11 @@ class Coord(Protocol):
 
     async def cancelled(self) -> dict[str, int]:
         """Return the cancelled tasks: by id, the newest cancelled generation."""
+        ...
+
+    @property
+    def flows(self) -> FlowStore:
+        """The flows. The methods above end their steps."""
         ...
 
     # -- idempotency keys

@@ -38,9 +38,11 @@ from fogactors.coord.base import (
     done_channel,
 )
 from fogactors.coord.clock import Clock
+from fogactors.coord.flows import FlowStore
 from fogactors.coord.history import HistoryLog, MemoryHistory
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
 from fogactors.coord.limits import LimitState, MemoryLimits
+from fogactors.coord.memory_flows import FlowTable, MemoryFlows
 from fogactors.coord.schedules import MemorySchedules, ScheduleTable
 from fogactors.coord.steps import MemorySteps
 from fogactors.errors import CoordUnavailable, LeaseLost
@@ -131,6 +133,7 @@ class MemoryStore:
         drop_notices: notices are lost without an error, as for a listener that is reconnecting.
         relay: also gets each notice, with its channel: for listeners in other processes.
         notices_lost: the number of notices lost by the switch or because a listener did not read.
+        flows: the flows.
         letters: the index of the dead letters.
         schedules: the schedules of all services.
         skipped_s: returns the seconds that a test has skipped. They count for rates and idempotency keys.
@@ -144,6 +147,7 @@ class MemoryStore:
         self.drop_notices = False
         self.relay: Callable[[str, str], None] | None = None
         self.notices_lost = 0
+        self.flows = FlowTable(clock)
         self.letters = LetterTable()
         self.schedules = ScheduleTable()
         self.skipped_s: Callable[[], float] = lambda: 0.0
@@ -186,6 +190,7 @@ class MemoryStore:
 
             entries.on_change = save
 
+        self.flows.keep(journal)
         restore("result", self._results, bytes)
         restore("cancelled", self._cancelled, tuple[str, int])
         restore("limit", self._limits, LimitState)
@@ -307,6 +312,7 @@ class MemoryCoord:
         self._clock = clock or Clock(is_shared=True)
         self._closed = False
         self._subscriptions: set[MemoryObjectSendStream[str]] = set()
+        self.flows: FlowStore = MemoryFlows(store.flows, self._reach, store.saved)
         self._letters = MemoryLetters(store.letters, self._reach)
         self.schedules = MemorySchedules(store.schedules, self._reach, store.saved)
         self.limits = MemoryLimits(store, self._reach)
@@ -350,6 +356,7 @@ class MemoryCoord:
         is_new = known is None or known.generation < result.generation
         if is_new:
             store._results.put(result.task_id, body, ttl_s)
+            store.flows.on_recorded(result)
             store.publish(done_channel(result.task_id), result.task_id)
         store._attempts.expire_with(f"{result.generation}:{result.task_id}", store._results, result.task_id)
         await store.saved()
@@ -364,6 +371,7 @@ class MemoryCoord:
                 others.append(at)
                 continue
             store._results.put(each.task_id, encode(each), ttl_s)
+            store.flows.on_recorded(each)
             ended.setdefault(done_channel(each.task_id), []).append(each.task_id)
         for channel, ids in ended.items():
             store.publish(channel, " ".join(ids))

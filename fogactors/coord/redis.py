@@ -11,6 +11,7 @@
 | a group's name, such as `fog:paused` | set | its members |
 | `fog:beat:<node>:<role>`, listed in `fog:beats` | string | JSON of a `Beat` |
 | `rabbitmq:node:<node>:heartbeat` | string | the last heartbeat of a RabbitMQ node, as a Unix time |
+| `fog:flow:*` | | the flows, see `redis_flows.py` |
 | `fog:dlq:*` | | the index of the dead letters, see `redis_letters.py` |
 | `fog:schedule:*` | | the schedules, see `schedules.py` |
 | `fog:limit:*` | | the limits of tasks, see `limits.py` |
@@ -58,9 +59,11 @@ from fogactors.coord.base import (
     done_channel,
 )
 from fogactors.coord.clock import Clock
+from fogactors.coord.flows import FlowStore
 from fogactors.coord.history import RedisHistory
 from fogactors.coord.letters import LetterIndex
 from fogactors.coord.limits import RedisLimits
+from fogactors.coord.redis_flows import RedisFlows
 from fogactors.coord.redis_letters import RedisLetters
 from fogactors.coord.schedules import RedisSchedules
 from fogactors.coord.steps import RedisSteps
@@ -115,6 +118,7 @@ class RedisCoord:
         self._slots = anyio.Semaphore(CONNECTIONS)
         self._closed = False
         self._subscriptions: set[_Notices] = set()
+        self.flows: FlowStore = RedisFlows(self._run)
         self._letters = RedisLetters(self._run)
         self.schedules = RedisSchedules(self._run)
         self.limits = RedisLimits(self._run)

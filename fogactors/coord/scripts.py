@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-RECORD: Final = """
+from fogactors.coord.redis_flows import ON_RECORDED
+
+RECORD: Final = f"""{ON_RECORDED}
 -- KEYS: result, attempt. ARGV: body, generation, ttl in ms, channel, id. Returns 1 (recorded) or 0 (there is another).
 -- The attempt expires with the result. If it were kept for longer, the same task, submitted again, would look like a
 -- second copy.
@@ -22,18 +24,19 @@ if known then
   end
 end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
+flow_on_recorded(KEYS[1], ARGV[1])
 redis.call('PEXPIRE', KEYS[2], ARGV[3])
 redis.call('PUBLISH', ARGV[4], ARGV[5])
 return 1
 """
 
-RECORD_NEW: Final = """
+RECORD_NEW: Final = f"""{ON_RECORDED}
 -- KEYS: results. ARGV: ttl in ms, a body for each result, and then pairs of a channel and the ids to publish there.
 -- Writes each result where there is none. Returns the positions of the others, which need RECORD.
-local others = {}
+local others = {{}}
 for i, key in ipairs(KEYS) do
   local set = redis.pcall('SET', key, ARGV[i + 1], 'NX', 'PX', ARGV[1])
-  if not (set and set.ok) then others[#others + 1] = i end
+  if set and set.ok then flow_on_recorded(key, ARGV[i + 1]) else others[#others + 1] = i end
 end
 if #others < #KEYS then
   for i = #KEYS + 2, #ARGV, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
@@ -41,7 +44,7 @@ end
 return others
 """
 
-CANCEL: Final = """
+CANCEL: Final = f"""{ON_RECORDED}
 -- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms.
 -- Returns the stored result; the attempt expires with it, as in RECORD. Expiry times of cancellations are by this
 -- server's clock: a client whose clock is wrong by days would delete those of the others.
@@ -61,6 +64,7 @@ end
 if not keep then
   standing = ARGV[1]
   redis.call('SET', KEYS[1], standing, 'PX', ARGV[3])
+  flow_on_recorded(KEYS[1], standing)
   redis.call('PEXPIRE', KEYS[3], ARGV[3])
   redis.call('PUBLISH', ARGV[4], ARGV[5])
 end

@@ -20,6 +20,7 @@ from fogactors.bus.hosts import parse_hosts
 from fogactors.calls import from_json, to_json
 from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, AttemptStart, BeatWriter, Claim, Lease, Notices, Recorded
 from fogactors.coord.clock import Clock
+from fogactors.coord.flows import FlowStore
 from fogactors.coord.history import History
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
 from fogactors.coord.limits import Limits
@@ -63,6 +64,7 @@ class ServedCoord:
         self._opening = anyio.Lock()
         self._is_closed = False
         self._listeners: set[MemoryObjectSendStream[str]] = set()
+        self.flows = cast("FlowStore", _Part(self, "flows", FlowStore))
         self.history = cast("History", _Part(self, "history", History))
         self.letters = cast("LetterIndex", _Letters(self, "letters", LetterIndex))
         self.schedules = cast("ScheduleStore", _Part(self, "schedules", ScheduleStore))

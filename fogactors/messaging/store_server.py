@@ -45,6 +45,7 @@ _METHODS: Final = (
     "expire_members",
 )
 _PARTS: Final = {
+    "flows": ("add", "take", "confirm", "close", "due", "state", "results", "steps"),
     "history": ("append", "limit", "read"),
     "letters": ("position", "mark", "get", "sweep"),
     "schedules": ("get", "swap", "upcoming", "ids"),
