@@ -20,6 +20,9 @@ if TYPE_CHECKING:
     from fogactors.messaging.taskqueue import QueueTask, TaskQueue
     from fogactors.tasks.client import Submitter
     from fogactors.tasks.context import Context
+    from fogactors.tasks.flows.define import Flow, chain, gather
+    from fogactors.tasks.flows.handle import FlowHandle
+    from fogactors.tasks.flows.results import Outcome, Results
     from fogactors.tasks.handle import Handle
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
@@ -49,6 +52,13 @@ __all__ = [
     "Whereabouts",
     "task",
     "use",
+    # flows
+    "Flow",
+    "FlowHandle",
+    "Outcome",
+    "Results",
+    "chain",
+    "gather",
     # messaging
     "RPCClient",
     "RPCServer",
@@ -71,13 +81,17 @@ _HOME = {
     "Context": "tasks.context",
     "Event": "messaging.event",
     "EventBus": "messaging.events",
+    "Flow": "tasks.flows.define",
+    "FlowHandle": "tasks.flows.handle",
     "FogError": "errors",
     "Handle": "tasks.handle",
+    "Outcome": "tasks.flows.results",
     "PermanentError": "tasks.retry",
     "QueueTask": "messaging.taskqueue",
     "RPCClient": "messaging.rpc_client",
     "RPCServer": "messaging.rpc_server",
     "Ref": "core",
+    "Results": "tasks.flows.results",
     "Retry": "tasks.retry",
     "RetryPolicy": "tasks.retry",
     "RetryableError": "tasks.retry",
@@ -88,6 +102,8 @@ _HOME = {
     "SupervisorSpec": "core",
     "TaskQueue": "messaging.taskqueue",
     "Whereabouts": "tasks.tracker",
+    "chain": "tasks.flows.define",
+    "gather": "tasks.flows.define",
     "task": "tasks.task",
     "traced": "tasks.tracing",
     "traceparent": "tasks.tracing",

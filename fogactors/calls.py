@@ -16,7 +16,7 @@ from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import PurePath
 from types import SimpleNamespace, UnionType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Union, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, Union, cast
 
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
@@ -323,17 +323,27 @@ class Decoder:
         return self.decode(raw)
 
 
+class Parameter(NamedTuple):
+    """A parameter that callers fill, with the type as which it is decoded."""
+
+    type: Any
+    is_required: bool
+
+
 class Arguments:
     """The arguments of a function as one JSON object by parameter name, and back, with their types checked.
 
     The object is a msgspec struct made from the signature, so a call costs one encode and one decode in C. A parameter
     that was not given is not written: its default is the one of the code that runs the function.
 
+    Attributes:
+        parameters: by name, after `ready`.
+
     Raises:
         ConfigError: a parameter cannot be filled by name, or can never fit.
     """
 
-    __slots__ = ("_decoder", "_defaults", "_function", "_positional", "_struct")
+    __slots__ = ("_decoder", "_defaults", "_function", "_positional", "_struct", "parameters")
 
     def __init__(self, function: Function) -> None:
         parameters = function.parameters.values()
@@ -347,20 +357,12 @@ class Arguments:
         self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_ONLY)
         self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._struct: type[Struct] | None = None
+        self.parameters: Mapping[str, Parameter] = {}
         self._decoder = Decoder(function, self._make)
 
     def ready(self) -> type[Struct]:
         """Make its types now. Raises `ConfigError`, as `Decoder.ready`."""
         return self._decoder.ready()
-
-    def parameters(self) -> list[tuple[str, Any, bool]]:
-        """Return the name and type of each parameter, and whether it is required. Raises `ConfigError`, as `ready`."""
-        self.ready()
-        function = self._function
-        return [
-            (name, function.hint(each.annotation), name not in self._defaults)
-            for name, each in function.parameters.items()
-        ]
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
         """Encode the arguments of one call. Raises `ValueError`, which says in one line what does not fit."""
@@ -373,6 +375,18 @@ class Arguments:
         except BAD_VALUE as error:
             raise ValueError(_explain(error)) from error
         return Raw(raw)
+
+    def encode_some(self, kwargs: dict[str, Any]) -> Raw:
+        """Encode some of the arguments of a call. Raises `ValueError`, as `encode`."""
+        self.ready()
+        for name, value in kwargs.items():
+            if name not in self.parameters:
+                raise ValueError(f"unknown argument {name!r}")
+            try:
+                from_json(to_json(value), self.parameters[name].type)
+            except BAD_VALUE as error:
+                raise ValueError(f"argument {name!r}: {reason(error)}") from error
+        return Raw(to_json(kwargs))
 
     def decode(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return positional and named arguments to call the function with. Raises `ValueError`, as `encode`."""
@@ -404,6 +418,7 @@ class Arguments:
         types = {
             each.name: function.typed(f"parameter {each.name!r}", function.hint(each.annotation)) for each in parameters
         }
+        self.parameters = {name: Parameter(kind, name not in self._defaults) for name, kind in types.items()}
         named_only = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
         base = defstruct(
             "NamedOnly", [self._field(n, types.pop(n)) for n in named_only], kw_only=True, forbid_unknown_fields=True

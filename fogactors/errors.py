@@ -166,6 +166,10 @@ class TaskDefinitionError(TaskError, ConfigError):
     """The function cannot be a task."""
 
 
+class FlowDefinitionError(TaskDefinitionError):
+    """These steps cannot be a flow."""
+
+
 class UnknownTask(TaskError):
     """No task of this name is registered; name its module with --import or in [tasks] modules."""
 

@@ -98,6 +98,8 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     0 to 10, in a queue of a user's own. `time_limit`: seconds of one attempt. `cpu`: cores, `memory_mb`: MiB, both of
     one attempt; absent means the tier's share. `due`: the due time of a schedule's run.
     `unique_s`: seconds for which its idempotency key belongs to it; absent means the submitter's setting.
+
+    Only in a step of a flow: `after` is the node before it, and `parameter` the argument that gets that node's result.
     """
 
     schema: str = _schema("task/1")
@@ -128,6 +130,8 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     traceparent: Text | None = None
     origin: Text | None = None
     reply_to: Text | None = None
+    after: Annotated[int, Meta(ge=-(2**31), le=2**31)] | None = None
+    parameter: Text | None = None
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from fogactors.app.service import BLOCKED_S, loop_blocked, started_in
+from fogactors.errors import FogError
 from fogactors.messaging.blocking.face import Face
-from fogactors.messaging.blocking.handle import Handle
+from fogactors.messaging.blocking.handle import FlowHandle, Handle
 from fogactors.messaging.blocking.loop import check_thread
+from fogactors.tasks.flows.define import Flow
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -58,9 +60,23 @@ class BlockingService(Face["Service"]):
                 raise loop_blocked() from None
             return returned.result()
 
-    def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Publish a call of a task; returns when the broker has it."""
-        return Handle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
+    @overload
+    def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
+    @overload
+    def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Publish a call of a task; returns when the broker has it. Or submit a flow, as `Flow.submit` does."""
+        if not isinstance(task, Flow):
+            return Handle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
+        submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
+        try:
+            for batch in submission.batches():  # here, because a generator may only work in this thread
+                self.ask(lambda _, batch=batch: submission.add(batch))
+        except BaseException as error:
+            with suppress(FogError):
+                self.ask(lambda _, error=error: submission.abort(error))
+            raise
+        return FlowHandle(self, submission.handle(self._service))
 
     def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Publish many calls, such as `charge.call(order) for order in orders`; returns when the broker has all."""
@@ -70,6 +86,10 @@ class BlockingService(Face["Service"]):
     def handle(self, task_id: str) -> Handle[Any]:
         """Return the handle of a task that was submitted elsewhere or earlier."""
         return Handle(self, self._service.handle(task_id))
+
+    def flow(self, flow_id: str) -> FlowHandle[Any]:
+        """Return the handle of a flow that was submitted elsewhere or earlier."""
+        return FlowHandle(self, self._service.flow(flow_id))
 
     def publish(self, event_type: str, data: Any = None) -> Event[Any]:
         """Publish an event to all that subscribe to its type; returns when the broker has it."""

@@ -26,7 +26,7 @@ from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.memory import MemoryBus
 from fogactors.coord import Coord, MemoryStore
 from fogactors.coord.schedules import Schedule
-from fogactors.errors import QueueFull, TopologyMismatch
+from fogactors.errors import FogError, QueueFull, TopologyMismatch
 from fogactors.messages import TaskResult
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
@@ -106,7 +106,13 @@ async def take_step(settings: Settings, broker: MemoryBroker, store: MemoryStore
     Raises:
         TopologyMismatch: The new broker has not the topology of the settings.
         BusError, CoordError: The new broker or the new store refuses something, or cannot be reached.
+        FogError: A flow has not ended. Its state is not copied, because workers change it during the move.
     """
+    if flows := store.flows.due:
+        raise FogError(
+            f"cannot migrate while flows run ({len(flows)}, such as {next(iter(flows))}); let `fogactors up` finish "
+            "them, or cancel them"
+        )
     old, new = MemoryBus(broker, name="migrate"), ForwardingBus(step.to, name="fogactors migrate", max_body=MAX_BODY)
     await new.open()
     try:

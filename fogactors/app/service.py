@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from fogactors.app.program import Program
     from fogactors.app.schedules import Schedules
     from fogactors.app.settings import Settings
+    from fogactors.coord.flows import FlowStore
     from fogactors.messages import TaskResult
     from fogactors.messaging.event import Event
     from fogactors.messaging.events import EventBus
@@ -75,6 +76,9 @@ if TYPE_CHECKING:
     from fogactors.messaging.rpc_client import RPCClient
     from fogactors.messaging.session import Session
     from fogactors.tasks.client import Submitter
+    from fogactors.tasks.flows.define import Flow
+    from fogactors.tasks.flows.handle import FlowHandle
+    from fogactors.tasks.flows.submit import Submission
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.tasks.routes import ServiceRoutes
     from fogactors.tasks.schedules.manage import ScheduleClient
@@ -640,8 +644,14 @@ class Service:
 
     # -- tasks
 
-    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    @overload
+    async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
+    @overload
+    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    async def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of a task; returns when the broker has it. `charge.submit(...)` does the same.
+
+        For a flow see `Flow.submit`.
 
         Raises:
             TaskArgumentError: the arguments do not fit.
@@ -650,8 +660,13 @@ class Service:
             QueueFull, MessageTooLarge: the broker does not take it.
             ConfigError: the service is not connected.
         """
-        self._check(task)
-        handle = await self._run(lambda link: link.submitter.submit(task, *args, **kwargs))
+        if not isinstance(task, TaskDef) and _is_flow(task):
+            submission = await self.submission(task, *args, **kwargs)
+            await self._run(lambda _: submission.run())
+            return submission.handle(self)
+        definition = cast("TaskDef[..., R]", task)  # the submitter refuses anything else
+        self._check(definition)
+        handle = await self._run(lambda link: link.submitter.submit(definition, *args, **kwargs))
         return handle.of(self)
 
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
@@ -688,6 +703,29 @@ class Service:
     async def where(self, task_id: str) -> Whereabouts:
         """Return where a task is; see `Handle.status`."""
         return await self._run(lambda link: link.submitter.where(task_id))
+
+    # -- flows
+
+    def flow(self, flow_id: str) -> FlowHandle[Any]:
+        """Return the handle of a flow that was submitted elsewhere or earlier."""
+        from fogactors.tasks.flows.handle import FlowHandle
+
+        return FlowHandle(flow_id, self)
+
+    async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> Submission[R]:
+        """Return the submission of a flow, for `submit` and `blocking.submit`. Raises `TaskDefinitionError`."""
+        if args or kwargs:
+            raise TaskDefinitionError(f"{flow.name} takes no arguments; give them to its first step with .call(...)")
+        self._check(flow.first)
+
+        async def make(link: Link) -> Submission[R]:
+            return link.submitter.submission(flow)
+
+        return await self._run(make)
+
+    async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
+        """Ask the store about a flow, for its `FlowHandle`."""
+        return await self._run(lambda link: question(link.submitter.flows))
 
     # -- events and calls
 
@@ -781,6 +819,12 @@ async def _wait_open(session: Session) -> None:
     """Wait until a lost connection is back, as a publish does."""
     with anyio.move_on_after(CONNECT_S):
         await session.bus.wait_open()
+
+
+def _is_flow(given: object) -> bool:
+    from fogactors.tasks.flows.define import Flow
+
+    return isinstance(given, Flow)
 
 
 def _filled(fn: Callable[..., Any], uses: dict[str, Use]) -> Callable[..., Any]:

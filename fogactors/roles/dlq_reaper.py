@@ -41,6 +41,7 @@ from fogactors.errors import BusError, CoordError, CoordUnavailable, FogError, W
 from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq_indexer import DLQIndexer
+from fogactors.roles.flow_repairer import FlowRepairer
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     from_delivery,
@@ -377,4 +378,5 @@ def tree(context: RoleContext) -> SupervisorSpec:
     keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
     reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer), mailbox=mailbox)
     indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))
-    return controlled(context, "dlq-reaper", bus, *keeper, reaper, indexer)
+    flows = ChildSpec(id="flows", factory=lambda: FlowRepairer(context, bus, config and writer))
+    return controlled(context, "dlq-reaper", bus, *keeper, reaper, indexer, flows)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -17,6 +18,7 @@ from msgspec import Raw
 from fogactors.bus import MemoryBus
 from fogactors.bus.base import Bus, Message
 from fogactors.coord.base import RESULT_TTL_S, Coord, done_channel
+from fogactors.coord.flows import FlowStore
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
     CoordError,
@@ -29,6 +31,9 @@ from fogactors.errors import (
 )
 from fogactors.messages import Task, TaskResult
 from fogactors.tasks.conversation import causation_id, correlation_id
+from fogactors.tasks.flows.advance import Advancer
+from fogactors.tasks.flows.define import Flow
+from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.handle import Handle
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
@@ -56,6 +61,8 @@ CLOCK_S: Final = 30.0
 """How often the store's clock is read."""
 CLOCK_WAIT_S: Final = 1.0
 """The deadline for the first reading, before anything is submitted."""
+
+_log: Final = logging.getLogger("fogactors.tasks")
 
 
 class Submitter:
@@ -107,6 +114,7 @@ class Submitter:
         self._history = HistoryWriter(coord) if history else None
         self._keys = IdempotencyKeys(coord, self._publish, idempotency_ttl_s, scope)
         self._tracker = Tracker(bus, coord, result_ttl_s=result_ttl_s, now=self._now)
+        self._advancer = Advancer(bus, coord, self._now, result_ttl_s, "submitter", _log.warning, self._history)
         self._number = itertools.count(1)
         self._waiting: dict[str, set[anyio.Event]] = {}
         self._waits: set[anyio.CancelScope] = set()
@@ -193,11 +201,7 @@ class Submitter:
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task, raw = call.task, call.args
-        if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
-            raise TaskDefinitionError(
-                f"task {task.name}: no executor can import what was typed in or piped; put it into a module, "
-                "or give it the name that executors know with @task(name=...)"
-            )
+        self._check_name(task)
         needs = task.needs
         id_ = await self._submit_raw(
             task.name,
@@ -215,6 +219,13 @@ class Submitter:
             unique_s=task.unique_s,
         )
         return Handle(id_, task, self, name=task.name)
+
+    def _check_name(self, task: TaskDef[..., Any]) -> None:
+        if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
+            raise TaskDefinitionError(
+                f"task {task.name}: no executor can import what was typed in or piped; put it into a module, "
+                "or give it the name that executors know with @task(name=...)"
+            )
 
     async def submit_raw(
         self,
@@ -261,11 +272,7 @@ class Submitter:
         task_id: str | None = None,
         **fields: Any,
     ) -> str:
-        if tier is None and cpu is None and memory_mb is None:
-            tier = self._tiers.lightest.name
-        else:
-            tier = tier or self._tiers.smallest_for(cpu, memory_mb).name
-            self._tiers.amount(tier, cpu, memory_mb)
+        tier = self._tier_for(tier, cpu, memory_mb)
         id_ = task_id or f"{self.id}-{next(self._number):x}"
         times = self._times(not_before, delay_s, deadline_s)
         message = Task(id=id_, name=name, args=args, tier=tier, cpu=cpu, memory_mb=memory_mb, **times, **fields)
@@ -273,6 +280,47 @@ class Submitter:
         message.correlation_id = message.correlation_id or correlation_id() or id_
         message.causation_id = causation_id()
         return await self._send(message, deadline_s)
+
+    def _tier_for(self, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
+        """Return the tier of a task with these needs. Raises `NoTierFits`."""
+        if tier is None and cpu is None and memory_mb is None:
+            return self._tiers.lightest.name
+        tier = tier or self._tiers.smallest_for(cpu, memory_mb).name
+        self._tiers.amount(tier, cpu, memory_mb)
+        return tier
+
+    @property
+    def flows(self) -> FlowStore:
+        """The flows in the store."""
+        return self._coord.flows
+
+    def submission(self, flow: Flow[R]) -> Submission[R]:
+        """Return the submission of a flow, which has not begun."""
+        return Submission(flow, f"{self.id}-{next(self._number):x}", self._draft, self._advancer)
+
+    def _draft(self, task: TaskDef[..., Any], args: Raw, id_: str) -> Task:
+        """Return the message of a step, for `Advancer` to publish when its turn comes. Any thread may call this."""
+        self._check_name(task)
+        if (problem := too_long(task.time_limit, self._max_time_limit_s)) is not None:
+            raise TaskDefinitionError(f"task {task.name}: {problem}")
+        needs, now = task.needs, self._now()
+        tier = self._tier_for(*needs)
+        return Task(
+            id=id_,
+            name=task.name,
+            args=args,
+            priority=task.priority,
+            tier=tier,
+            cpu=needs.cpu,
+            memory_mb=needs.memory_mb,
+            max_attempts=task.retry.attempts,
+            created=now,
+            not_before=task.not_before,
+            wait_s=task.delay_s,
+            deadline=now + timedelta(seconds=task.deadline_s) if task.deadline_s else None,
+            time_limit=task.time_limit,
+            origin=self._route(task.priority, tier).queue,
+        )
 
     async def resubmit(self, unsent: Message) -> Handle[Any]:
         """Publish the `unsent` message of a `BusError` again.

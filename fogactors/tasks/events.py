@@ -200,6 +200,18 @@ class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
         return f"{self.worker}: {self.error}"
 
 
+class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
+    """A flow could not be advanced, because of the broker or the store. The reaper tries again."""
+
+    flow_id: str
+    error: str
+
+    level = "warning"
+
+    def __str__(self) -> str:
+        return f"{self.worker}: flow {self.flow_id} waits for the dlq-reaper to try again: {self.error}"
+
+
 class ResultUnrecorded(WorkerEvent, frozen=True, kw_only=True):
     """The store is unavailable, so results go to `results.pending`; or it has recovered (`away` is false).
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, overload
 
 from msgspec import Raw
 
@@ -54,8 +54,10 @@ class Handle(str, Generic[R]):
     name: str
     _task: TaskDef[..., R] | None
     _submitter: FollowsTasks
+    _returns: Any = Any
+    """The type of the result, if there is no `_task`."""
 
-    def __new__(cls, id: str, task: TaskDef[..., R] | None, submitter: FollowsTasks, *, name: str = "") -> Handle[R]:  # noqa: A002
+    def __new__(cls, id: str, task: TaskDef[..., R] | None, submitter: FollowsTasks, *, name: str = "") -> Self:  # noqa: A002
         self = super().__new__(cls, id)
         self.name = name
         self._task = task
@@ -110,15 +112,18 @@ class Handle(str, Generic[R]):
             WireError: the result is of another type.
             ResultTimeout, SubmitterClosed, ConfigError: as `outcome`.
         """
-        value = _value(await self.outcome(timeout))
+        value = await self._value_of(await self.outcome(timeout))
         if self._task is not None and returns is None:
             return self._task.decode_result(value)
         try:
-            return from_json(value, Any if returns is None else returns)
+            return from_json(value, self._returns if returns is None else returns)
         except BAD_VALUE as error:
             raise WireError(
                 f"task {self.name} {self}: its result is not what was asked for: {reason(error)}"
             ) from error
+
+    async def _value_of(self, result: TaskResult) -> Raw:
+        return _value(result)
 
     async def status(self) -> Whereabouts:
         """Return the state and the progress of the task.

@@ -92,7 +92,7 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
         service=service,
         name=task.name,
         summary=(task.__doc__ or "").strip().partition("\n")[0],
-        parameters=[_parameter(*each) for each in task.parameters()],
+        parameters=[_parameter(name, *each) for name, each in task.parameters.items()],
         priority=task.priority,
         **task.needs._asdict(),
         max_attempts=task.retry.attempts,

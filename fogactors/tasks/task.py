@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Para
 from msgspec import UNSET, MsgspecError, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, reason, to_json
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, reason, to_json
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, TaskResultError, WireError
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.context import About, Context
@@ -32,11 +32,13 @@ from fogactors.tasks.resources import Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Mapping
     from datetime import datetime
     from typing import Self
 
     from fogactors.messages import Priority, Task
+    from fogactors.tasks.flows.define import Flow
+    from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.tasks.handle import Handle
 
 
@@ -109,8 +111,11 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
 
 
 class SubmitsTasks(Protocol):
-    """The method that a task needs of its service."""
+    """The method that a task or a flow needs of its service."""
 
+    @overload
+    async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
+    @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
 
 
@@ -194,6 +199,11 @@ class TaskDef(Generic[P, R]):
         return self._settings.idempotency_key
 
     @property
+    def is_unique(self) -> bool:
+        """Whether its calls have an idempotency key: a given one, or that of their arguments."""
+        return self._settings.idempotency_key is not None or self._settings.unique is not None
+
+    @property
     def unique_s(self) -> float | None:
         """Seconds after a submit in which the same key makes no second task."""
         return self._settings.unique_s
@@ -217,6 +227,18 @@ class TaskDef(Generic[P, R]):
         if self.limit is not None:
             self.limit_key(raw)  # the caller should hear of a missing field, not the dead letters
         return TaskCall(self, raw)
+
+    def partial(self, /, **kwargs: Any) -> PartialCall[R]:
+        """Return a step of a flow with some of its arguments. The result before it fills the first of the others.
+
+        Raises:
+            TaskArgumentError: the arguments do not fit.
+        """
+        try:
+            args = self._arguments.encode_some(kwargs)
+        except ValueError as error:
+            raise TaskArgumentError(f"task {self.name}: {error}") from error
+        return PartialCall(self, args, tuple(name for name in self.parameters if name not in kwargs))
 
     async def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of the task to its service, and return when the broker has confirmed it.
@@ -294,9 +316,16 @@ class TaskDef(Generic[P, R]):
         self._arguments.ready()
         self._result.ready()
 
-    def parameters(self) -> list[tuple[str, Any, bool]]:
-        """Return the name and type of each parameter that callers fill, and whether it is required."""
-        return self._arguments.parameters()
+    @property
+    def parameters(self) -> Mapping[str, Parameter]:
+        """The parameters that a submitter fills, by name."""
+        self._arguments.ready()
+        return self._arguments.parameters
+
+    @property
+    def returns(self) -> Any:
+        """The type of its result."""
+        return self._result.ready()
 
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
         """Return the arguments of a call as a JSON object, by parameter name. Raises `TaskArgumentError`."""
@@ -362,6 +391,14 @@ class TaskCall(Generic[R]):
 
     def __repr__(self) -> str:
         return f"<call of {self.task.name}>"
+
+
+class PartialCall(Struct, Generic[R], frozen=True):
+    """A task with some of its arguments, as JSON, and the names of the parameters that are still `open`."""
+
+    task: TaskDef[..., R]
+    args: Raw
+    open: tuple[str, ...]
 
 
 class AsyncTaskDef(TaskDef[P, R]):

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus
 from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, Coord
+from fogactors.coord.flows import FLOW
 from fogactors.errors import BusError, CoordError, CoordUnavailable, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.tasks.commands import ANSWER_S, CommandClient
@@ -106,6 +107,8 @@ class Tracker:
             CoordError: the cancellation could not be stored. The executors were told if possible.
             BusError: the cancellation is stored, but the executors could not be told.
         """
+        is_flow = task_id.endswith(FLOW)
+        wait_s = 0.0 if is_flow else wait_s  # no executor holds a flow
         try:
             record = await self._record(task_id, name)
         except CoordError as unavailable:
@@ -132,6 +135,9 @@ class Tracker:
                 "one that runs it goes on until it connects again, so cancel it again",
                 unsent=error.unsent,
             ) from error
+        if is_flow:
+            note = "its running steps are cancelled, and the others will not run"
+            return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         if held is None:
             note = "no executor has it: it is queued or delayed and will not run, or there is no task with this id"
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
@@ -160,6 +166,15 @@ class Tracker:
                     worker=record.worker,
                     attempts=record.attempts,
                     since=record.finished,
+                )
+            if task_id.endswith(FLOW) and (flow := await self._coord.flows.state(task_id)) is not None:
+                return Whereabouts(
+                    task_id=task_id,
+                    state="running",
+                    name=flow.head.name,
+                    since=flow.head.created,
+                    progress=flow.ended / flow.steps,
+                    note=f"{flow.ended} of {flow.steps} steps have ended",
                 )
         except (CoordError, WireError) as error:
             unreadable = error

@@ -105,7 +105,7 @@ class Grant:
 
 _RETRY: Final = tuple(retry_exchange(step) for step in RETRY_STEPS_S)
 _BEATS: Final = ("fog:beat:*", "fog:beats")
-_ENDS: Final = ("fog:result:*", "fog:attempt:*")
+_ENDS: Final = ("fog:result:*", "fog:attempt:*", "fog:flow:*")
 _LETTERS: Final = ("fog:dlq:*",)
 _SCHEDULES: Final = "fog:schedule:*"
 _LIMITS: Final = "fog:limit:*"
@@ -135,7 +135,7 @@ _SUBMITTER: Final = Grant(
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "tier-executor": Grant(
-        write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY),
+        write=(RESULTS, REPLIES, METRICS, DLX, TASKS, *_RETRY),
         read=(CONTROL, TASK_CONTROL),
         tasks=True,
         control=True,
@@ -143,7 +143,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         channels=(*_DONE, _LIMITS),
     ),
     "dlq-reaper": Grant(
-        write=(RESULTS, REPLIES, METRICS, PARKED, DLX, TASKS, *_RETRY),
+        write=(RESULTS, REPLIES, METRICS, PARKED, DLX, TASKS, TASK_QUEUES, *_RETRY),
         read=(CONTROL, DLQ, PARKED, RESULTS_PENDING),
         control=True,
         keys=(*_BEATS, *_ENDS, *_LETTERS, *_HISTORY, "%W~fog:history:limits"),

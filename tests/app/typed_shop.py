@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any, assert_type
 
-from fogactors import Context, Event, Handle, Service, use
+from fogactors import Context, Event, Handle, Outcome, Service, chain, gather, use
 from fogactors.messages import TaskResult
 
 shop = Service("shop")
@@ -100,6 +100,13 @@ def without_await() -> None:
         assert_type(service.submit_many(mail.call(name) for name in "ab")[0].result(timeout=10), int)
         assert_type(service.call(estimate, grams=125.5), float)
         assert_type(service.call(get_version), str)
+
+
+async def flows(order: Order) -> None:
+    assert_type(await (await chain(mail.call("a"), charge.call(order)).submit()).result(timeout=10), Receipt)
+    assert_type(await (await shop.submit(gather([mail.call("a")]))).result(timeout=10), list[int])
+    assert_type(shop.blocking.submit(gather([mail], errors="return")).result(timeout=10), list[Outcome[int]])
+    assert_type(shop.blocking.submit(gather([mail, charge], into=charge)).result(timeout=10), Receipt)
 
 
 async def mistakes() -> None:

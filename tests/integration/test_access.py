@@ -24,6 +24,7 @@ import pytest
 import redis
 from pamqp.commands import Basic
 
+from fogactors import Service, chain, gather
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, NoSuchService, TopologyMismatch
 from fogactors.messaging import Event, EventBus, QueueTask, RPCClient, RPCServer, TaskQueue
@@ -75,6 +76,7 @@ TABLES = {
     "beat": "worker3",
     "boss": "admin",
     "app": "submitter",
+    "worker": "worker1",
     "workers": "worker1",
     "executors": "worker1",
     "calls": "worker1",
@@ -317,8 +319,6 @@ async def test_a_task_queue_is_worked_on_by_one_user_for_another_and_each_may_do
         assert await asker.size() == 0
         with pytest.raises(AccessRefused):
             await asker.session.bus.consume(work_queue(name), lambda _: None, prefetch=1)
-        with pytest.raises(AccessRefused):
-            await worker.submit("twice", 1)
         for mine in ("tasks.mine", "mine"):
             with pytest.raises(AccessRefused):
                 await worker.session.bus.declare(Topology(queues=(Queue(mine),)))
@@ -393,6 +393,36 @@ async def test_a_worker_submits_and_replaces_runs_and_an_operator_controls_them(
     await until(lambda: "replaced" in worker.out, "a replaced run")
     assert (await fog.run("schedule", "pause", f"{name}/endless", **walled.as_("operator"))).code == 0
     assert "paused" in (await fog.run("schedule", "list", name, **walled.as_("operator"))).out
+
+
+FLOW = """
+from fogactors import Service
+
+service = Service("{name}")
+
+
+@service.task(name="double")
+async def double(number: int) -> int:
+    return 2 * number
+"""
+
+
+async def test_submitter_worker_and_reaper_may_each_advance_a_flow(fog: Fog, walled: Walled):
+    name = f"app_{uuid4().hex[:8]}"
+    (fog.folder / f"{name}.py").write_text(FLOW.format(name=name))
+    await fog.start("worker", f"{name}:service", **walled.as_("worker")).line(" is up ")
+    service = Service(name, url=walled.amqp_url("asker"), store=walled.redis.url_of("asker"))
+
+    @service.task(name="double")
+    async def double(number: int) -> int: ...
+
+    async with service:
+        assert await (await chain(double.call(1), double).submit()).result(30) == 4
+        delayed = gather([double.options(delay_s=3600).call(1)], errors="return")
+        handle = await chain(delayed, double.call(21)).submit()
+        await fog.role("dlq-reaper", **walled.as_("reaper"))
+        await service.cancel(f"{handle}.1")  # no worker has this step, so the reaper publishes the next one
+        assert await handle.result(30) == 42
 
 
 CALLS = """

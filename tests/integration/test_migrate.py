@@ -27,7 +27,8 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.embedded.routing import headers_key
 from fogactors.bus.server.messages import read_message
 from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.errors import BusUnavailable
+from fogactors.coord.flows import END, FlowHead, Node
+from fogactors.errors import BusUnavailable, FogError
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.wire import fog_topology
@@ -88,6 +89,14 @@ async def test_messages_move_once_and_in_order(services):
         assert (moved.counts, moved.left, moved.held) == ({QUEUE: 1200}, 0, 0)
         assert up.broker.depths()[QUEUE].ready == 0
     assert await read(services, QUEUE, 1200) == [str(number) for number in range(1200)]
+
+
+async def test_nothing_moves_while_a_flow_runs(services):
+    async with running(services) as up:
+        head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
+        await up.coord.flows.add(head, [Node(number=1, slot=END)], 60)
+        with pytest.raises(FogError, match=r"cannot migrate while flows run \(1, such as a-1.flow\)"):
+            await up.move("queues")
 
 
 async def test_a_long_queue_that_is_on_disk_moves_in_order(services, tmp_path):

@@ -147,7 +147,7 @@ class Mortal:
 
 def _gone(name: str) -> None:
     kind, _, method = name.partition(".")
-    if kind in ("coord", "letters", "schedules"):
+    if kind in ("coord", "letters", "schedules", "flows"):
         raise CoordUnavailable(f"{name}: the process is dead")
     if kind == "bus" and method != "close":
         raise BusUnavailable(f"{name}: the process is dead")
@@ -206,6 +206,10 @@ class _MortalCoord(_Hooked):
     @property
     def schedules(self) -> Any:
         return _Hooked("schedules", cast("Coord", self._target).schedules, self._mortal)
+
+    @property
+    def flows(self) -> Any:
+        return _Hooked("flows", cast("Coord", self._target).flows, self._mortal)
 
     @property
     def letters(self) -> Any:

@@ -53,10 +53,10 @@ def test_an_executor_reads_the_queues_of_its_own_and_smaller_tiers(tiers, ends):
     assert matched(read) == {level + end for level in levels for end in ends} | {"system.fanout", "tasks.fanout"}
 
 
-def test_an_executor_writes_results_metrics_delays_and_dead_letters_and_configures_its_own_queues():
+def test_an_executor_writes_results_steps_metrics_delays_and_dead_letters_and_configures_its_own_queues():
     may = permissions(user("tier-executor", tiers=("light",)), TIERS)
     delays = {f"retry.{4**n}" for n in range(9)}
-    assert matched(may.write) == {"results.topic", "replies.topic", "metrics.topic", "dlx"} | delays
+    assert matched(may.write) == {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct"} | delays
     assert matched(may.configure) == set()
     mine, foreign = (
         control_queue("worker-1", "node", "role", "ab12"),

@@ -66,6 +66,7 @@ MESSAGES = {
     "task-of-a-queue": Task(
         id="a-1", name="paper", priority="high", level=7, created=AT, origin="work.research.tasks.high"
     ),
+    "task-of-a-flow": Task(id="a-1.flow.3", name="total", created=AT, after=-1, parameter="sizes"),
     "result-minimal": TaskResult(task_id="a-1", name="files.digest", state="succeeded", finished=AT),
     "result-full": TaskResult(
         task_id="a-1",
@@ -258,6 +259,10 @@ GOLDEN_JSON = {
         b'{"schema":"task/1","id":"a-1","name":"paper","priority":"high","level":7,"created":"2026-01-02T03:04:05Z",'
         b'"origin":"work.research.tasks.high"}'
     ),
+    "task-of-a-flow": (
+        b'{"schema":"task/1","id":"a-1.flow.3","name":"total","created":"2026-01-02T03:04:05Z",'
+        b'"after":-1,"parameter":"sizes"}'
+    ),
     "result-minimal": (
         b'{"schema":"result/1","task_id":"a-1","name":"files.digest","state":"succeeded",'
         b'"finished":"2026-01-02T03:04:05Z"}'
@@ -395,6 +400,10 @@ GOLDEN_MSGPACK = {
     "task-of-a-queue": (
         "de0007a6736368656d61a67461736b2f31a26964a3612d31a46e616d65a57061706572a87072696f72697479a468696768a56c65"
         "76656c07a763726561746564d6ff695735a5a66f726967696eb8776f726b2e72657365617263682e7461736b732e68696768"
+    ),
+    "task-of-a-flow": (
+        "de0006a6736368656d61a67461736b2f31a26964aa612d312e666c6f772e33a46e616d65a5746f74616ca763726561746564"
+        "d6ff695735a5a56166746572ffa9706172616d65746572a573697a6573"
     ),
     "result-minimal": (
         "85a6736368656d61a8726573756c742f31a77461736b5f6964a3612d31a46e616d65ac66696c65732e646967657374a5"

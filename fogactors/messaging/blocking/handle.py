@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Any, Generic, Protocol, Self, TypeVar, cast, overload
 
+from fogactors.coord.flows import StepStatus
 from fogactors.messages import TaskResult
 from fogactors.tasks import handle as tasks
+from fogactors.tasks.flows import handle as flows
 from fogactors.tasks.tracker import Cancellation, Whereabouts
 
 R = TypeVar("R")
@@ -25,7 +27,7 @@ class Handle(str, Generic[R]):
     _asks: Asks
     _handle: tasks.Handle[R]
 
-    def __new__(cls, asks: Asks, handle: tasks.Handle[R]) -> Handle[R]:
+    def __new__(cls, asks: Asks, handle: tasks.Handle[R]) -> Self:
         self = super().__new__(cls, handle.id)
         self._asks = asks
         self._handle = handle
@@ -77,3 +79,15 @@ class Handle(str, Generic[R]):
 
     def _ask(self, question: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
         return self._asks.ask(lambda submitter: question(self._handle.of(submitter)))
+
+
+class FlowHandle(Handle[R]):
+    """A submitted flow. The methods do and raise what those of `fogactors.FlowHandle` do."""
+
+    def steps(self) -> list[StepStatus]:
+        """Return the state of each step."""
+
+        async def read(handle: tasks.Handle[R]) -> list[StepStatus]:
+            return [step async for step in cast("flows.FlowHandle[R]", handle).steps()]
+
+        return self._ask(read)

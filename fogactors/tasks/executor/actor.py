@@ -20,6 +20,7 @@ from anyio.abc import TaskGroup
 from fogactors.bus.base import Bus, Delivery
 from fogactors.calls import error_info
 from fogactors.coord.base import PAUSED_QUEUES, Coord
+from fogactors.coord.flows import FLOW
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import Task
@@ -41,6 +42,7 @@ from fogactors.tasks.executor.admission import (
 from fogactors.tasks.executor.attempt import Attempt, Cancelled, Crashed, GaveUp, NotRun, Outcome, Succeeded, error_of
 from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
@@ -51,6 +53,7 @@ from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_dela
 from fogactors.tasks.executor.store import Store
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
+from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.inspection import MOST_RUNNING, Inspection, machine
 from fogactors.tasks.isolation import ProcessPool
@@ -171,6 +174,8 @@ class TierExecutor(Actor[Any]):
             history=self._history,
         )
         self._limiter = Limiter(self._coord, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
+        advancer = Advancer(self._bus, self._coord, config.now, config.result_ttl_s, config.worker, emit, self._history)
+        self._flows = FlowSteps(advancer, self._settler.store, self._jobs)
         self._watchdog = Watchdog(
             self._bus,
             self._intake,
@@ -241,7 +246,8 @@ class TierExecutor(Actor[Any]):
                 if isinstance(message, Cancel):
                     self._cancelled.add(task_id)
                     self._jobs.start(self._cancelled.look_up(task_id))
-                    self._cancel(lambda task: task.id == task_id)
+                    self._flows.forget(task_id)
+                    self._cancel(lambda task: task_id in (task.id, flow_of(task)))
                 return where
             case Refresh():
                 self._cancelled.refresh()
@@ -342,7 +348,10 @@ class TierExecutor(Actor[Any]):
             return
         while (held := self._queue.start()) is not None:
             limit = held.definition.limit
-            run = self._run(held) if limit is None else self._run_limited(held, limit)
+            if FLOW in held.task.id:
+                run = self._run_step(held, limit)
+            else:
+                run = self._run(held) if limit is None else self._run_limited(held, limit)
             held.job = self._jobs.start(run, f"task {held.task.name} {held.task.id}")
         if self._queue.held_back_s and not (self._start_timer and self._start_timer.pending):
             self._start_timer = self.ctx.send_after(self._queue.held_back_s, None)
@@ -456,6 +465,8 @@ class TierExecutor(Actor[Any]):
                 self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
         if held.definition.limit is not None:
             self._limiter.forget(held)
+        if FLOW in held.task.id:
+            self._flows.on_settled(held.task)
         self._queue.ended(held)
         self._count_settled(held.subscription)
         self._on_task_released(held)
@@ -473,6 +484,8 @@ class TierExecutor(Actor[Any]):
             delivery, lambda: self._settler.refuse(delivery, letter, refused.task)
         )
         self._count_settled(refused.subscription)
+        if refused.task is not None:
+            self._flows.on_settled(refused.task)
 
     async def _look_up(self, held: Held) -> None:
         """Queue a task that may have run before or may be early, unless it is settled without a run."""
@@ -565,6 +578,17 @@ class TierExecutor(Actor[Any]):
                 self._on_task_released(held)
             if await self._intake.drop(subscription) and not subscription.helps:
                 self._tasks.start_soon(self._intake.keep_trying, subscription.source)
+
+    # -- steps of flows
+
+    async def _run_step(self, held: Held, limit: Limit | None) -> None:
+        """Run a step of a flow. Its input is read first, because the key of its limit may be in it."""
+        prepared = await self._flows.prepare(held.task, held.definition)
+        if isinstance(prepared, Task):
+            held.task = prepared
+        else:
+            held.stopped = held.stopped or prepared
+        await (self._run(held) if limit is None else self._run_limited(held, limit))
 
     # -- tasks with a limit
 

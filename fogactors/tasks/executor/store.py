@@ -63,6 +63,15 @@ class Store:
         """The store's clock."""
         return self._coord.clock
 
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether the last call failed."""
+        return self._unavailable
+
+    async def read(self, question: Callable[[], Awaitable[T]]) -> T | None:
+        """Make a call that only reads. Return `None` if the store does not answer."""
+        return await self._ask(question, reads=True)
+
     async def read_clock(self) -> None:
         """Read the store's clock. If it does not answer, the next heartbeat reads it."""
         await self._ask(self._coord.read_clock, reads=True)

@@ -1,0 +1,58 @@
+"""The part of `dlq-reaper` that advances flows which nobody else does: after a crash, an outage or a full queue."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import anyio
+
+from fogactors.bus.base import Bus
+from fogactors.core import Actor
+from fogactors.errors import CoordError
+from fogactors.roles.base import RoleContext
+from fogactors.tasks.flows.advance import Advancer
+from fogactors.tasks.history import HistoryWriter
+
+REPAIR_S: Final = 1.0
+"""Seconds between two searches for due flows, and the deadline of one."""
+AT_ONCE: Final = 8
+"""Flows that are advanced at the same time. The dead letters need some of the store's connections, too."""
+
+
+class FlowRepairer(Actor[None]):
+    """The actor that advances all due flows. Several of them may run."""
+
+    def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None) -> None:
+        self._coord = context.coord
+        self._bus = bus
+        self._advancer = Advancer(
+            bus,
+            context.coord,
+            context.now,
+            context.executor(context.tiers.lightest.name).result_ttl_s,
+            f"{context.node}/dlq-reaper",
+            lambda event: self.ctx.emit(event),
+            history,
+        )
+
+    async def on_start(self) -> None:
+        self.ctx.send_after(REPAIR_S, None)
+
+    async def handle(self, message: None) -> None:
+        advanced: list[bool] = []
+
+        async def advance(flow_id: str) -> None:
+            advanced.append(await self._advancer.advance(flow_id) is not None)
+
+        async with anyio.create_task_group() as group:
+            for flow_id in await self._due():
+                group.start_soon(advance, flow_id)
+        self.ctx.send_after(0.0 if len(advanced) == AT_ONCE and any(advanced) else REPAIR_S, None)
+
+    async def _due(self) -> list[str]:
+        if not self._bus.is_open:
+            return []  # a publish would wait for the link, which waits for this actor to end
+        with anyio.move_on_after(REPAIR_S), suppress(CoordError):  # the heartbeat reports an unavailable store
+            return await self._coord.flows.due(AT_ONCE)
+        return []

@@ -1,0 +1,117 @@
+"""The work of an executor around a step of a flow: check the flow and read the input before, advance the flow after."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Any, Final
+
+import anyio
+from msgspec import Raw
+from msgspec.structs import replace
+
+from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
+from fogactors.coord.flows import ResultPage, node_of
+from fogactors.errors import CoordError, CoordUnavailable, TaskResultError, WireError
+from fogactors.messages import Task
+from fogactors.tasks.executor.attempt import Cancelled, GaveUp, NotRun
+from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.store import ASK_AGAIN_S, Store
+from fogactors.tasks.flows.advance import WINDOW, Advancer
+from fogactors.tasks.flows.results import current_results, paged_type, read_items, read_value
+from fogactors.tasks.task import TaskDef
+
+FRESH_S: Final = 0.1
+"""Seconds for which the store's answer, whether a flow has ended, holds for all its steps. A request for each step
+would cost more than a short step."""
+COLLECT_S: Final = 0.1
+"""Seconds between two advances of a flow with a full window. Its workers have work, and large batches cost less."""
+
+
+class FlowSteps:
+    """The steps of flows in one executor."""
+
+    def __init__(self, advancer: Advancer, store: Store, jobs: Jobs) -> None:
+        self._advancer = advancer
+        self._flows = advancer.coord.flows
+        self._store = store
+        self._jobs = jobs
+        self._has_ended: dict[str, asyncio.Future[bool]] = {}
+        self._advancing: dict[str, bool] = {}
+        """The flows that a job advances now, and whether another step has ended meanwhile."""
+
+    async def prepare(self, task: Task, definition: TaskDef[..., Any]) -> Task | Cancelled | GaveUp | NotRun:
+        """Return a step with the result before it among its arguments, or the outcome of a step that must not run."""
+        if (flow_id := flow_of(task)) is None:
+            return task
+        # The replay of a dead letter runs, although its failure has ended the flow.
+        if not task.generation and await self._is_over(flow_id):
+            return Cancelled()
+        if task.after is None or task.parameter is None:
+            return task
+        parameter = definition.parameters.get(task.parameter)
+        try:
+            if parameter is not None and (item := paged_type(parameter.type)) is not None:
+                current_results.set(partial(self._read_patiently, flow_id, task.after, item))
+                value = b"{}"
+            elif self._store.is_unavailable:
+                raise CoordUnavailable
+            else:
+                value = await read_value(partial(self._flows.results, flow_id), task.after)
+            return replace(task, args=Raw(to_json(from_json(task.args, dict[str, Raw]) | {task.parameter: Raw(value)})))
+        except CoordError as error:
+            return NotRun(f"the result before it cannot be read: {error}")
+        except (TaskResultError, WireError, *BAD_VALUE) as error:
+            return GaveUp("bad_arguments", error_info(error))
+
+    def forget(self, flow_id: str) -> None:
+        """Ask the store again before the next step of a flow."""
+        self._has_ended.pop(flow_id, None)
+
+    def on_settled(self, task: Task) -> None:
+        """Advance the flow of a step. While the store is unavailable, that is left to the reaper."""
+        if (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
+            if flow_id not in self._advancing:
+                self._jobs.start(self._advance(flow_id))
+            self._advancing[flow_id] = True
+
+    async def _advance(self, flow_id: str) -> None:
+        while self._advancing[flow_id]:
+            self._advancing[flow_id] = False
+            in_flight = await self._advancer.advance(flow_id) or 0
+            await asyncio.sleep(COLLECT_S * in_flight / WINDOW)
+        del self._advancing[flow_id]
+
+    async def _is_over(self, flow_id: str) -> bool:
+        """Return whether a flow has ended or expired; false if the store does not answer."""
+        if (answer := self._has_ended.get(flow_id)) is not None:
+            return await asyncio.shield(answer)
+
+        async def ask() -> bool:
+            state = await self._flows.state(flow_id)
+            return state is None or state.end is not None
+
+        answer = self._has_ended[flow_id] = self._jobs.loop.create_future()
+        answer.set_result(bool(await self._store.read(ask)))
+        self._jobs.loop.call_later(FRESH_S, self.forget, flow_id)
+        return answer.result()
+
+    async def _read_patiently(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
+        """Yield the results of a gather to a running task, whose time limit ends the wait for the store."""
+
+        async def read(node: int, start: int) -> ResultPage | None:
+            while True:
+                try:
+                    return await self._flows.results(flow_id, node, start)
+                except CoordUnavailable:
+                    await anyio.sleep(ASK_AGAIN_S)
+
+        async for each in read_items(read, gather):
+            yield from_json(each, item)
+
+
+def flow_of(task: Task) -> str | None:
+    """Return the id of a step's flow; `None` for a plain task, also if its id only looks like that of a step."""
+    found = node_of(task.id)
+    return found[0] if found is not None and found[0] == task.causation_id else None

@@ -1,0 +1,71 @@
+"""The check that the result of one step is what the next one takes.
+
+Results travel as JSON, so the JSON schemas of the two types are compared, not their classes: a `Path` fits a `str`, and
+a struct fits another one that needs only some of its fields. In doubt a type fits; the worker checks each value anyway.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Any, cast
+
+import msgspec
+
+Schema = dict[str, Any]
+
+
+@lru_cache(maxsize=1024)
+def fits(given: Any, wanted: Any) -> bool:
+    """Return whether values of the type `given` can be decoded as the type `wanted`."""
+    try:
+        (gives, wants), named = msgspec.json.schema_components(
+            (given, wanted), schema_hook=_custom, ref_template="{name}"
+        )
+    except Exception:  # a type without a schema, by an error of msgspec or of pydantic
+        return True
+    compared: dict[tuple[int, int], bool] = {}
+
+    def choices(schema: Any) -> list[Schema]:
+        if not isinstance(schema, dict):
+            return [_ANY]
+        schema = cast("Schema", schema)
+        if "$ref" in schema:
+            return choices(named.get(schema["$ref"]))
+        return [choice for each in schema["anyOf"] for choice in choices(each)] if "anyOf" in schema else [schema]
+
+    def all_fit(gives: Any, wants: Any) -> bool:
+        return all(any(one_fits(give, want) for want in choices(wants)) for give in choices(gives))
+
+    def one_fits(give: Schema, want: Schema) -> bool:
+        kinds = give.get("type"), want.get("type")
+        if None in kinds or kinds == ("integer", "number") or want.get("format") == "decimal":
+            return True
+        pair = id(give), id(want)
+        if pair not in compared:
+            compared[pair] = True  # a type may contain itself
+            compared[pair] = kinds[0] == kinds[1] and parts_fit(give, want)
+        return compared[pair]
+
+    def parts_fit(give: Schema, want: Schema) -> bool:
+        fields, wanted_fields = give.get("properties"), want.get("properties", {})
+        if fields is None:
+            return all(all_fit(give.get(part), want.get(part)) for part in ("items", "additionalProperties"))
+        has_required = all(name in fields for name in want.get("required", ()))
+        return has_required and all(all_fit(field, wanted_fields.get(name)) for name, field in fields.items())
+
+    return given == wanted or all_fit(gives, wants)
+
+
+_ANY: Schema = {}
+
+
+def _custom(kind: Any) -> Schema:
+    """Return the schema of a pydantic model, a path or a subclass of `str`."""
+    return kind.model_json_schema(by_alias=False) if hasattr(kind, "model_json_schema") else {"type": "string"}
+
+
+def type_name(kind: Any) -> str:
+    """Return a type as it is written in code, without its modules."""
+    text = kind.__name__ if isinstance(kind, type) else re.sub(r"(?:[\w<>]+\.)+(?=\w)", "", repr(kind))
+    return text.replace("NoneType", "None")

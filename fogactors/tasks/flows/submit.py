@@ -1,0 +1,126 @@
+"""Submit a flow in batches, so that its first steps run while its generators are still read."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final, Generic, TypeVar
+
+import anyio
+from msgspec import Raw
+from msgspec.structs import replace
+
+from fogactors.calls import error_info
+from fogactors.coord.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
+from fogactors.errors import CoordError, MessageTooLarge
+from fogactors.messages import Task
+from fogactors.tasks.conversation import causation_id, correlation_id
+from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
+from fogactors.tasks.flows.define import Flow, Plan, Planned
+from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows
+from fogactors.tasks.task import TaskDef
+from fogactors.tasks.tracing import sending
+from fogactors.wire.codec import encode
+
+R = TypeVar("R")
+
+ABANDONED_S: Final = 300.0
+"""Seconds without a batch after which the submitter counts as dead, and its flow fails."""
+BATCH_S: Final = 0.5
+"""Seconds after which a batch ends with its next step, so that a slow generator keeps its flow alive."""
+ABORT_S: Final = 3.0
+MAX_STEP_BYTES: Final = 512 * 1024
+"""A batch with such a step still fits into one call to the store of `fogactors up`."""
+
+
+class Submission(Generic[R]):
+    """The submit of one flow: `add` each of its `batches`, or `abort`.
+
+    `batches` needs no event loop, so that a blocking caller can read its generators in its own thread.
+
+    Args:
+        flow: the flow.
+        unique: an unused task id.
+        draft: returns the message of a step from its task, arguments and id.
+        advancer: publishes the first steps.
+    """
+
+    def __init__(
+        self, flow: Flow[R], unique: str, draft: Callable[[TaskDef[..., Any], Raw, str], Task], advancer: Advancer
+    ) -> None:
+        id_ = unique + FLOW
+        self._head = FlowHead(
+            id=id_,
+            name=flow.name,
+            created=advancer.now(),
+            correlation_id=correlation_id() or id_,
+            causation_id=causation_id(),
+        )
+        self._flow = flow
+        self._plan = Plan(flow)
+        self._draft = draft
+        self._advancer = advancer
+        self._has_begun = False
+        self._has_ended = False
+
+    async def run(self) -> None:
+        """Submit the whole flow. Raises what `Flow.submit` raises."""
+        try:
+            for batch in self.batches():
+                await self.add(batch)
+        except BaseException as error:
+            await self.abort(error)
+            raise
+
+    def batches(self) -> Iterator[list[Node]]:
+        """Yield the nodes of the flow, until it is complete or has ended."""
+        for _ in Plan(self._flow, is_trial=True):
+            pass
+        batch, size, until = list[Node](), 0, time.monotonic() + BATCH_S
+        for node in map(self._with_task, self._plan):
+            batch.append(node)
+            size += len(node.task)
+            if len(batch) == PAGE or size >= PAGE_BYTES or time.monotonic() > until:
+                yield batch
+                if self._has_ended:
+                    return
+                batch, size, until = list[Node](), 0, time.monotonic() + BATCH_S
+        if batch:
+            yield batch
+
+    async def add(self, batch: list[Node]) -> None:
+        """Store a batch, and publish the steps that are ready. Raises `CoordError`."""
+        advancer, head = self._advancer, self._head
+        is_first, self._has_begun = not self._has_begun, True
+        self._has_ended = not await advancer.coord.flows.add(head, batch, ABANDONED_S)
+        if is_first and advancer.history is not None:
+            advancer.history.add(as_task(head), None, "running", head.created, head.created)
+        await advancer.advance(head.id)
+
+    async def abort(self, error: BaseException) -> None:
+        """End the flow as failed. If the store is unavailable, an incomplete flow fails after `ABANDONED_S`."""
+        advancer = self._advancer
+        if self._has_begun:
+            with anyio.move_on_after(ABORT_S, shield=True), suppress(CoordError):
+                failure = failure_of(self._head, error_info(error), advancer.now())
+                await advancer.coord.record(failure, ttl_s=advancer.result_ttl_s)
+
+    def handle(self, service: FollowsFlows) -> FlowHandle[R]:
+        """Return the handle of the submitted flow."""
+        return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
+
+    def _with_task(self, planned: Planned) -> Node:
+        node, call, parameter = planned
+        if call is None:
+            return node
+        task = self._draft(call.task, call.args, f"{self._head.id}.{node.number}")
+        task.correlation_id, task.causation_id = self._head.correlation_id, self._head.id
+        task.after, task.parameter = node.after or None, parameter
+        with sending(task, task.origin or ""):
+            body = encode(task)
+        if len(body) > MAX_STEP_BYTES:
+            raise MessageTooLarge(
+                f"step {task.name} has {len(body)} bytes, more than {MAX_STEP_BYTES}; submit a reference to the data"
+            )
+        return replace(node, task=Raw(body))

@@ -1,0 +1,107 @@
+"""The service of the tests of flows."""
+
+from __future__ import annotations
+
+import os
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+
+import anyio
+
+from fogactors import Outcome, Results, Service
+from fogactors.errors import ChildCrashed
+
+shop = Service("flows")
+seen: list[str] = []
+
+
+@dataclass
+class Size:
+    width: int
+
+
+@shop.task
+async def times(number: int, by: int = 2) -> int:
+    return number * by
+
+
+@shop.task
+def measure(width: int) -> Size:
+    return Size(width)
+
+
+@shop.task(process=True)
+def widest(sizes: list[Size]) -> Size:
+    return max(sizes, key=lambda size: size.width)
+
+
+@shop.task
+async def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@shop.task
+async def paged_total(numbers: Results[int], gate: str = "") -> int:
+    if gate:
+        await hold(gate)
+    return sum([number async for number in numbers])
+
+
+@shop.task
+async def report(outcomes: list[Outcome[int]]) -> list[str]:
+    return [each.error.type if each.error else str(each.value) for each in outcomes]
+
+
+@shop.task
+async def text(length: int) -> str:
+    return "x" * length
+
+
+@shop.task
+async def note(line: str) -> None:
+    seen.append(line)
+
+
+@shop.task(retry=2)
+async def fail() -> int:
+    seen.append("fail")
+    raise ValueError("no luck")
+
+
+@shop.task
+async def crash() -> int:
+    raise ChildCrashed("killed by SIGKILL")
+
+
+@shop.task
+async def hold(gate: str) -> int:
+    """Run until `open <gate>` is in `seen`."""
+    seen.append(f"at {gate}")
+    while f"open {gate}" not in seen:  # noqa: ASYNC110
+        await anyio.sleep(0.005)
+    return 1
+
+
+@shop.task(at_once=1, per="size.width")
+async def alone(size: Size) -> int:
+    return await hold(str(size.width))
+
+
+@shop.task
+async def slowly(number: int) -> int:
+    await anyio.sleep(0.005)
+    return number
+
+
+@shop.task
+def write_total(numbers: list[int], path: Path) -> int:
+    with path.open("a") as file:
+        file.write("joined\n")
+    return sum(numbers)
+
+
+@shop.task(process=True)
+def poison() -> int:
+    os.kill(os.getpid(), signal.SIGKILL)
+    return 0

@@ -1,0 +1,119 @@
+"""Submitter, executor and reaper crash before and after each of their calls: no flow hangs, and none joins twice."""
+
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from fogactors import Outcome, Submitter, chain, gather, task
+from fogactors.bus import MemoryBus
+from fogactors.coord import MemoryCoord
+from fogactors.errors import FogError
+from fogactors.tasks.flows import advance, submit
+from tests.support.crash import Mortal
+from tests.tasks import crash_tasks
+from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World, run_virtual
+from tests.tasks.crash_tasks import dies, fails, flaky, works
+
+joining: list[str] = []
+
+
+@task(registry=crash_tasks.registry)
+async def join(parts: list[str], name: str) -> str:
+    """Last longer than a lease, so that a second copy arrives meanwhile."""
+    joining.append(name)
+    try:
+        if joining.count(name) > 1:
+            joining.append("twice")
+        await crash_tasks.lasts(name, advance.LEASE_S + 3)
+    finally:
+        joining.remove(name)
+    return "".join(parts)
+
+
+@task(registry=crash_tasks.registry)
+async def errors(outcomes: list[Outcome[str | None]]) -> str:
+    return " ".join(each.error.type for each in outcomes if each.error)
+
+
+AB = gather([works.call("a"), chain(flaky.call("f"), works.call("b"))], into=join.partial(name="join"))
+SCENES = {
+    "joins": (chain(AB, gather([works, works]), join.partial(name="last")), b'"abab"'),
+    "outage": (AB, b'"ab"'),
+    "returns_errors": (gather([works.call("a"), fails.call("b")], into=errors, errors="return"), b'"ValueError"'),
+    "fails": (gather([works.call("a"), fails.call("b")], into=works.call("never")), "ValueError"),
+    "poisoned": (gather([dies.call("b")], into=works.call("never")), "WorkerLost"),
+}
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(submit, "PAGE", 2)
+    monkeypatch.setattr(submit, "BATCH_S", 1e9)
+    monkeypatch.setattr(submit, "ABANDONED_S", 20.0)
+
+
+async def submit_mortally(world: World, flow) -> tuple[str, bool]:
+    """Return the id of the flow, and whether its submitter has crashed."""
+    points, calls = dict(world.schedule.crashes.get("submitter", ())), world.calls.setdefault("submitter", [])
+
+    async def plan(call):
+        calls.append(call.name)
+        return points.get(call.number)
+
+    process, bus = Mortal(plan, lambda: None, once=True), MemoryBus(world.broker, name="submitter")
+    await bus.open()
+    submitter = Submitter(process.bus("", bus), process.coord(MemoryCoord(world.store)), TIERS, now=world.now)
+    with suppress(FogError):
+        await submitter.submission(flow).run()
+    return f"{submitter.id}-1.flow", process.dead
+
+
+def play(schedule: Schedule) -> World:
+    world, (flow, expected) = World(schedule), SCENES[schedule.scenes[0]]
+
+    async def main() -> None:
+        async with world.open():
+            world.cut = schedule.scenes == ("outage",)
+            flow_id, has_crashed = await submit_mortally(world, flow)
+            is_stored = world.store.flows.get(flow_id) is not None
+            await anyio.sleep(3)
+            world.cut = False
+            with anyio.move_on_after(300):
+                while world.store.flows.due or not world.quiet():  # noqa: ASYNC110
+                    await anyio.sleep(1)
+            assert not world.store.flows.due, f"it hangs: {schedule}"
+            if is_stored:
+                result = world.store.result(flow_id)
+                found = result.error.type if result.error else bytes(result.value)
+                assert found == expected or (has_crashed and found == "SubmittedInPart"), str(schedule)
+            assert set(world.store.written.values()) <= {1}, str(schedule)
+
+    joining.clear()
+    run_virtual(main())
+    assert "twice" not in joining, str(schedule)
+    assert not world.runs["never"], str(schedule)
+    # As any task, a join runs again after a crash of its own executor.
+    assert max(world.runs["join"], world.runs["last"]) <= 1 + len(schedule.crashes.get("tier-executor", ())), schedule
+    return world
+
+
+IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "letters.position"}
+"""Calls that a process also makes without work. A crash at the first of each is enough."""
+
+
+@pytest.mark.parametrize("role", [*ROLE_NAMES, "submitter"])
+@pytest.mark.parametrize("scene", SCENES)
+def test_after_a_crash_at_any_call_a_flow_ends_and_joins_once(scene, role):
+    calls = play(Schedule((scene,))).calls[role]
+    for number, call in enumerate(calls, 1):
+        if call not in IDLE or calls.index(call) + 1 == number:
+            for when in ("before", "after"):
+                play(Schedule((scene,), {role: ((number, when),)}))
+
+
+@pytest.mark.parametrize("seeds", [50, pytest.param(3000, marks=pytest.mark.slow)])
+def test_a_flow_ends_after_several_crashes_at_random_calls(seeds):
+    for seed in range(1, seeds + 1):
+        schedule = Schedule.random(seed, tuple(SCENES))
+        play(Schedule(schedule.scenes[:1], schedule.crashes, seed))

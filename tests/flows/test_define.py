@@ -1,0 +1,109 @@
+"""A flow that cannot work is refused in one line, before any of its steps runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from functools import reduce
+from pathlib import Path
+from typing import Any, Literal
+
+import pytest
+from pydantic import BaseModel
+
+from fogactors import Outcome, Service, chain, gather
+from fogactors.errors import TaskError
+from fogactors.tasks.flows.fit import fits
+from tests.flows.shop import Size, note, paged_total, shop, text, times, total
+
+other = Service("other")
+
+
+@other.task
+async def foreign() -> None: ...
+
+
+def cycle():
+    members: list[Any] = [times.call(1)]
+    members.append(flow := gather(members, into=total))
+    return flow
+
+
+REFUSED = {
+    "text returns str, but the next step times takes number: int; change": lambda: chain(text.call(1), times),
+    "note returns None, but": lambda: chain(note.call("a"), gather([times])),
+    "gather(text) returns list[str], but the next step total takes numbers: list[int]": lambda: gather(
+        map(text.call, range(10_000)), into=total
+    ),
+    "takes numbers: Results[int]": lambda: gather([times.call(1), text.call(1)], into=paged_total),
+    "returns list[Outcome[int]], but": lambda: gather([times.call(1)], into=total, errors="return"),
+    "only an async task after a gather takes Results": lambda: chain(times.call(1), paged_total),
+    "gather(times) contains itself": cycle,
+    "make the flow flatter": lambda: reduce(lambda flow, _: gather([flow]), range(500), times.call(1)),
+    "cannot gather nothing": lambda: gather(iter(()), into=total),
+    "cannot chain nothing": chain,
+    "give it a list or a generator": lambda: gather(times.call(1)),
+    "errors must be 'raise' or 'return'": lambda: gather([times], errors="ignore"),
+    "7 cannot be a step": lambda: gather([times.call(1), 7]),
+    "step times has no argument 'number'; give it with .call(number=...)": lambda: chain(times),
+    "unknown argument 'factor'": lambda: times.partial(factor=1),
+    "argument 'by': Expected `int`": lambda: times.partial(by="1"),
+    "is used up": lambda: gather([gather(iter([times.call(1)]))] * 2),
+    "belong to different services": lambda: chain(times.call(1), foreign),
+    "belongs to service other": lambda: chain(foreign),
+    "or be unique": lambda: chain(times.options(unique="args").call(1)),
+    "cannot have an idempotency key": lambda: chain(times.options(idempotency_key="k").call(1)),
+}
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("message", REFUSED)
+async def test_a_wrong_flow_is_refused_before_anything_is_stored(message):
+    async with shop.testing(roles=("dlq-reaper",)) as fog:
+        with pytest.raises(TaskError) as raised:
+            await shop.submit(REFUSED[message]())
+        (line,) = str(raised.value).splitlines()
+        assert message in line.replace("tests.flows.shop.", "")
+        assert not fog.store.flows.due
+
+
+@dataclass
+class Tree:
+    width: int
+    children: list[Tree]
+
+
+@dataclass
+class Bush:
+    children: list[Bush]
+
+
+class Model(BaseModel):
+    width: float
+
+
+@pytest.mark.parametrize(
+    ("given", "wanted"),
+    [
+        (int, float),
+        (int, int | None),
+        (list[int], set[float]),
+        (dict[str, int], dict[str, float]),
+        (Tree, Size),
+        (Tree, Bush),
+        (Size, Model),
+        (list[Outcome[Tree]], list[Outcome[Size]]),
+    ],
+)
+def test_a_type_fits_a_wider_one_but_not_the_reverse(given, wanted):
+    assert fits(given, wanted)
+    assert not fits(wanted, given)
+
+
+@pytest.mark.parametrize(
+    ("one", "another"),
+    [(Any, Size), (Path, str), (datetime, str), (Literal["a"], str), (dict, Size), (list[int], tuple[int, int])],
+)
+def test_types_with_the_same_json_fit_each_other(one, another):
+    assert fits(one, another)
+    assert fits(another, one)

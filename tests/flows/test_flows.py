@@ -1,0 +1,323 @@
+"""Flows in the test kit."""
+
+import itertools
+import threading
+from datetime import timedelta
+
+import anyio
+import anyio.to_thread
+import pytest
+
+from fogactors import Outcome, Results, chain, gather, traced
+from fogactors.coord.flows import PAGE
+from fogactors.errors import CoordUnavailable, MessageTooLarge, ResultTimeout, TaskCancelled, TaskFailed
+from fogactors.messages import Task
+from fogactors.roles import flow_repairer
+from fogactors.tasks.conversation import correlated
+from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
+from fogactors.tasks.executor import flows
+from fogactors.tasks.flows import advance, submit
+from fogactors.testing import eventually
+from fogactors.wire import decode
+from tests.flows.shop import (
+    Size,
+    alone,
+    crash,
+    fail,
+    hold,
+    measure,
+    note,
+    paged_total,
+    report,
+    seen,
+    shop,
+    text,
+    times,
+    total,
+    widest,
+)
+from tests.tasks.test_history import records
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture(autouse=True)
+def in_a_hurry(monkeypatch):
+    monkeypatch.setattr(flow_repairer, "REPAIR_S", 0.05)
+    seen.clear()
+
+
+async def run(flow):
+    return await (await flow.submit()).result(30)
+
+
+async def states(handle) -> list[str]:
+    return [step.state async for step in handle.steps()]
+
+
+async def reach(gate: str) -> None:
+    await eventually(lambda: f"at {gate}" in seen, f"a step at {gate}", timeout=30)
+
+
+# -- results
+
+
+@pytest.mark.parametrize(
+    ("flow", "result"),
+    [
+        (chain(times.call(1)), 2),
+        (chain(times.call(1), times, times.partial(by=10)), 40),
+        (chain(times.call(1), times.partial(number=7)), 14),
+        (chain(note.call("a"), times.call(5)), 10),
+        (gather([note.call("a"), note.call("b")]), [None, None]),
+        (gather([times.call(1), times.call(2)], into=total), 6),
+        (gather([measure.call(1), measure.call(2)]), [Size(1), Size(2)]),
+        (gather([measure.call(1), measure.call(2)], into=widest), Size(2)),
+        (chain(times.call(1), gather([times, chain(times, times)]), total, times), 24),
+        (chain(gather([times.call(1)]), gather([total, paged_total])), [2, 2]),
+        (gather([gather([times.call(1), times.call(2)]), gather([times.call(3)])]), [[2, 4], [6]]),
+        (gather([gather([times.call(1)], into=total), text.call(1)]), [2, "x"]),
+        (gather([gather([times.call(1)])], errors="return"), [Outcome([2])]),
+    ],
+)
+async def test_results_are_handed_on_without_a_reaper(flow, result):
+    async with shop.testing(roles=("tier-executor",)):
+        assert await run(flow) == result
+
+
+async def test_results_keep_the_order_of_the_members_over_several_pages():
+    numbers = range(2 * PAGE + 1)
+    async with shop.testing():
+        handle = await gather(times.options(delay_s=60 * (n == 0)).call(n, 1) for n in numbers).submit()
+        assert await shop.flow(handle.id).result(30) == list(numbers)
+        assert await states(handle) == ["succeeded"] * len(numbers)
+
+
+async def test_a_unit_test_passes_results_directly():
+    assert await paged_total(Results([1, 2])) == 3
+
+
+async def test_delay_and_deadline_of_a_step_count_from_its_turn():
+    tomorrow = times.options(delay_s=86_400)
+    async with shop.testing() as fog:
+        began = fog.now()
+        assert await run(chain(tomorrow.call(1), tomorrow, times.options(deadline_s=60, tier="heavy"))) == 8
+        assert abs(fog.now() - began - timedelta(days=2)) < timedelta(minutes=1)
+
+
+async def test_the_key_of_a_limit_may_be_in_the_result_before_a_step():
+    async with shop.testing():
+        handle = await gather([chain(measure.call(width), alone) for width in (1, 1, 1, 2)], into=total).submit()
+        await reach("1")
+        await reach("2")
+        assert sorted(seen) == ["at 1", "at 2"]
+        seen.extend(("open 1", "open 2"))
+        assert await handle.result(30) == 4
+
+
+async def test_a_flow_outlasts_the_results_of_its_steps():
+    async with shop.testing() as fog:
+        handle = await gather([times.call(20), hold.call("a")], into=total).submit()
+        await fog.recorder.wait_for(TaskEnded, name=times.name)
+        fog.store.expire_now("results")
+        assert await states(handle) == ["succeeded", "submitted", "pending"]
+        status = await handle.status()
+        assert (status.state, status.note) == ("running", "1 of 3 steps have ended")
+        seen.append("open a")
+        assert await handle.result(30) == 41
+
+
+@pytest.mark.parametrize("conversation", [None, "order-7"])
+async def test_steps_name_their_flow_as_their_cause_and_stay_in_its_trace(conversation):
+    trace = f"00-{'a' * 32}-{'b' * 16}-01"
+    async with shop.testing(roles=("dlq-reaper",)) as fog:
+        with correlated(conversation), traced(trace):
+            handle = await chain(times.call(1)).submit()
+        (task,) = [decode(each.body, Task) for each in await fog.peek("tasks.normal")]
+        assert (task.causation_id, task.correlation_id) == (handle, conversation or handle)
+        assert task.traceparent == trace
+
+
+async def test_the_history_has_a_flow_between_its_submitter_and_its_steps():
+    async with shop.testing(roles=("tier-executor",), history=True) as fog:
+        with correlated("order-7", "a-1"):
+            handle = await chain(times.call(1), times).submit()
+        await handle.result(30)
+    found = {(each.id, each.state, each.parent) for each in await records(fog.store)}
+    assert found >= {(handle, "succeeded", "a-1"), (f"{handle}.2", "queued", handle)}
+
+
+# -- failures
+
+
+async def test_a_failed_step_ends_the_flow_at_once_and_cancels_the_steps_that_have_not_begun(monkeypatch):
+    monkeypatch.setattr(flows, "FRESH_S", 0.0)
+    async with shop.testing() as fog:
+        members = [hold.call("a"), fail.options(retry=0), times.options(delay_s=16).call(1)]
+        handle = await gather(members, into=total).submit()
+        with pytest.raises(TaskFailed, match="ValueError: no luck") as raised:
+            await handle.result(30)
+        assert "in fail" in raised.value.traceback
+        seen.append("open a")
+        await shop.wait(f"{handle}.3", 30)
+        await fog.wait_idle()
+        assert await states(handle) == ["succeeded", "failed", "cancelled", "cancelled"]
+
+
+async def test_a_step_is_retried_with_the_same_input():
+    async with shop.testing() as fog:
+        fog.fail_next(total, OSError, times=2)
+        assert await run(gather([times.call(2)], into=total.options(retry=2))) == 4
+
+
+async def test_a_poisoned_step_ends_the_flow():
+    async with shop.testing():
+        with pytest.raises(TaskFailed, match="WorkerLost"):
+            await run(gather([times.call(1), crash], into=total))
+
+
+async def test_errors_are_handed_on_if_the_gather_returns_them():
+    late = times.options(delay_s=60, deadline_s=1).call(1)
+    members = [times.call(1), fail, chain(fail, times), gather([times.call(1), fail, fail], into=total), late]
+    async with shop.testing():
+        assert await run(gather(members, into=report, errors="return")) == ["2", *["ValueError"] * 3, "TaskExpired"]
+
+
+async def test_a_value_that_is_too_large_fails_the_step_that_needs_it():
+    async with shop.testing():
+        with pytest.raises(TaskFailed, match=r"the value of step .*text .* could not be stored: it has 100002 bytes"):
+            await run(chain(text.call(100_000), note))
+
+
+async def test_a_step_that_is_too_large_for_the_workers_bus_fails_the_flow():
+    async with shop.testing(max_body=5000):
+        with pytest.raises(TaskFailed, match="MessageTooLarge"):
+            await run(chain(times.call(1), note.call("x" * 6000)))
+
+
+async def test_cancel_stops_running_steps_and_starts_no_others():
+    async with shop.testing():
+        handle = await gather([hold.call("a")] * 30, into=total).submit()
+        await reach("a")
+        assert (await handle.cancel()).state == "cancelled"
+        with pytest.raises(TaskCancelled):
+            await handle.result(30)
+        for number in range(1, 31):
+            await shop.wait(f"{handle}.{number}", 30)
+        assert await states(handle) == ["cancelled"] * 31
+
+
+@pytest.mark.parametrize("number", [1, 2])
+async def test_a_cancelled_step_fails_its_flow(number):
+    async with shop.testing():
+        handle = await chain(hold.call("a"), times).submit()
+        await shop.cancel(f"{handle}.{number}")
+        with pytest.raises(TaskFailed, match=f"TaskCancelled: step {handle}.{number} ended as cancelled"):
+            await handle.result(30)
+        seen.append("open a")
+
+
+async def test_a_step_that_ends_while_the_store_is_unavailable_is_joined_later():
+    async with shop.testing() as fog:
+        handle = await gather([hold.call("a")], into=total).submit()
+        await reach("a")
+        fog.store.away = True
+        seen.append("open a")
+        await fog.recorder.wait_for(TaskEnded, name=hold.name)
+        fog.store.away = False
+        assert await handle.result(30) == 1
+
+
+async def test_a_step_whose_input_cannot_be_read_is_handed_back():
+    async with shop.testing(skip_delays=False) as fog:
+        handle = await chain(times.call(1), times.options(delay_s=16)).submit()
+        await eventually(lambda: fog.ready("retry.4") + fog.ready("retry.16") == 1, "the delay")
+        fog.store.away = True
+        fog.advance(16)
+        await fog.recorder.wait_for(TaskHandedBack)
+        fog.store.away = False
+        assert await handle.result(30) == 4
+
+
+async def test_paged_results_wait_for_the_store():
+    async with shop.testing() as fog:
+        handle = await gather([times.call(1)], into=paged_total.partial(gate="a")).submit()
+        await reach("a")
+        fog.store.away = True
+        seen.append("open a")
+        with pytest.raises(ResultTimeout):
+            await handle.result(0.2)
+        fog.store.away = False
+        assert await handle.result(30) == 2
+
+
+async def test_a_step_that_the_broker_refuses_is_published_again(monkeypatch):
+    monkeypatch.setattr(advance, "LEASE_S", 0.2)
+    async with shop.testing() as fog:
+        handle = await chain(hold.call("a"), times).submit()
+        await reach("a")
+        fog.broker.faults.refuse("tasks.normal")
+        seen.append("open a")
+        await fog.recorder.wait_for(FlowDelayed, flow_id=handle.id)
+        assert await handle.result(30) == 2
+
+
+# -- submitting
+
+
+async def test_a_flow_larger_than_its_queue_waits_in_the_store():
+    async with shop.testing(roles=("dlq-reaper",)) as fog:
+        await gather((times.call(n) for n in range(10_001)), into=total).submit()
+        await eventually(lambda: fog.ready("tasks.normal") == advance.WINDOW, "one window of steps")
+
+
+async def test_steps_run_while_the_generator_is_read_and_a_failure_stops_the_reading():
+    async with shop.testing():
+        with pytest.raises(TaskFailed, match="no luck"):
+            await run(gather(itertools.chain([fail.options(retry=0)], map(times.call, itertools.count()))))
+
+
+def breaking():
+    yield from map(times.call, range(PAGE + 1))
+    raise OSError("no more rows")
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_an_error_of_the_generator_is_raised_and_fails_the_flow(is_blocking):
+    async with shop.testing() as fog:
+        flow = gather(breaking(), into=total)
+        with pytest.raises(OSError, match="no more rows"):
+            await (anyio.to_thread.run_sync(shop.blocking.submit, flow) if is_blocking else flow.submit())
+        with pytest.raises(TaskFailed, match="no more rows"):
+            await shop.flow(f"{fog.submitter.id}-1.flow").result(30)
+
+
+async def test_a_flow_fails_when_its_submitter_stops_half_way(monkeypatch):
+    monkeypatch.setattr(submit, "ABANDONED_S", 0.2)
+    async with shop.testing():
+        submission = await shop.submission(gather(breaking(), into=total))
+        await submission.add(next(submission.batches()))
+        with pytest.raises(TaskFailed, match="the submitter stopped before the flow was complete"):
+            await submission.handle(shop).result(30)
+
+
+async def test_nothing_is_published_without_the_store_or_with_too_large_a_step():
+    async with shop.testing(roles=("dlq-reaper",)) as fog:
+        with pytest.raises(MessageTooLarge, match="submit a reference"):
+            await chain(times.call(1), note.call("x" * 600_000)).submit()
+        fog.store.away = True
+        with pytest.raises(CoordUnavailable):
+            await chain(times.call(1)).submit()
+        assert fog.ready("tasks.normal") == 0
+
+
+async def test_a_blocking_caller_reads_its_generator_in_its_own_thread():
+    def program():
+        mine = threading.get_ident()
+        handle = shop.blocking.submit(
+            gather((times.call(int(threading.get_ident() == mine)) for _ in "abc"), into=total)
+        )
+        return handle.result(30), [step.state for step in shop.blocking.flow(handle.id).steps()]
+
+    async with shop.testing():
+        assert await anyio.to_thread.run_sync(program) == (6, ["succeeded"] * 4)

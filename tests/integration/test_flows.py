@@ -1,0 +1,82 @@
+"""Flows on real services, with processes that are killed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fogactors import FlowHandle, chain, gather
+from fogactors.errors import TaskFailed
+from tests.flows.shop import fail, poison, report, shop, slowly, times, total, write_total
+from tests.integration.fog import Fog, until
+from tests.integration.test_up_killed import begin, kill
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+
+WORKER = ("worker", "tests.flows.shop:shop")
+MEMBERS = 2500
+"""More than one window."""
+
+
+@pytest.fixture
+def fog(fog: Fog, monkeypatch: pytest.MonkeyPatch) -> Fog:
+    for name, value in fog.services.environment().items():
+        monkeypatch.setenv(name, value)
+    (fog.folder / "tests").symlink_to(Path(__file__).parents[1])
+    return fog
+
+
+async def submit_many(path: Path) -> FlowHandle[int]:
+    return await gather(map(slowly.call, range(MEMBERS)), into=write_total.partial(path=path)).submit()
+
+
+async def wait_progress(handle: FlowHandle[int], share: float) -> None:
+    async def is_reached() -> bool:
+        status = await handle.status()
+        return status.has_ended or status.progress >= share
+
+    await until(is_reached, f"{share:.0%} of the steps", timeout=60)
+
+
+@pytest.mark.also_up
+async def test_errors_are_handed_on_and_a_poisoned_step_ends_its_flow(fog: Fog):
+    await fog.start(*WORKER).line(" is up ")
+    async with shop:
+        members = [gather([times, times], into=total), fail.options(retry=0)]
+        nested = await chain(times.call(1), gather(members, into=report, errors="return")).submit()
+        poisoned = await gather([times.call(1), poison], into=total).submit()
+        assert await nested.result(60) == ["8", "ValueError"]
+        with pytest.raises(TaskFailed, match="WorkerLost"):
+            await poisoned.result(60)
+
+
+async def test_a_gather_joins_once_although_its_workers_are_killed(fog: Fog):
+    fog.start("run", "dlq-reaper")
+    async with shop:
+        handle = await submit_many(fog.folder / "joins")
+        for share in (0.05, 0.15):
+            worker = fog.start(*WORKER)
+            await wait_progress(handle, share)
+            worker.kill9()
+        fog.start(*WORKER, "--concurrency", "50")
+        assert await handle.result(120) == sum(range(MEMBERS))
+    assert (fog.folder / "joins").read_text() == "joined\n"
+
+
+async def test_a_flow_goes_on_after_fogactors_up_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # nobody reads the pipe
+    words = ("up", "--no-live", "--data", str(tmp_path / "data"), "--sync", "normal")
+    up = await begin("up is up", *words)
+    worker = await begin("is up", *WORKER)
+    try:
+        async with shop:
+            handle = await submit_many(tmp_path / "joins")
+            await wait_progress(handle, 0.1)
+            await kill(up)
+            up = await begin("up is up", *words)
+            assert await handle.result(120) == sum(range(MEMBERS))
+    finally:
+        await kill(worker)
+        await kill(up)
+    assert (tmp_path / "joins").read_text() == "joined\n"
