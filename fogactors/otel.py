@@ -1,4 +1,4 @@
-"""Spans of OpenTelemetry for tasks, events and calls: `pip install 'fogactors[otel]'`, then `instrument()`.
+"""Spans of OpenTelemetry for tasks, events and calls: install the extra `[otel]`, then call `instrument()`.
 
 Names and attributes follow the semantic conventions for messaging and RPC
 (https://opentelemetry.io/docs/specs/semconv/). Only the API is used: the application chooses the SDK and the exporter.
@@ -19,7 +19,7 @@ try:
     from opentelemetry import context, trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError as error:
-    raise ImportError("cannot record spans: OpenTelemetry is missing; pip install 'fogactors[otel]'") from error
+    raise ImportError("cannot record spans: OpenTelemetry is missing; install the extra [otel]") from error
 
 __all__ = ["instrument", "uninstrument"]
 

@@ -179,7 +179,7 @@ def test_only_the_otel_module_needs_opentelemetry():
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "ok\n"
-    assert done.stderr.endswith("pip install 'fogactors[otel]'\n")
+    assert done.stderr.endswith("install the extra [otel]\n")
 
 
 # -- with OpenTelemetry
