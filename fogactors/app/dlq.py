@@ -42,6 +42,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import DeadLetter, DeadLetterFate, LetterState, Reason, Task
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, FATE_TYPE, publish_fate
+from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.replay import Replay, replay_of
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
@@ -371,6 +372,7 @@ class Operator:
         stop: Set to end after the present letter.
         tell: Gets a line for each letter that is not done, and for each long wait.
         by: The name that a letter's history gives for the change.
+        history: Gets a record for each task that is queued again.
     """
 
     def __init__(
@@ -384,6 +386,7 @@ class Operator:
         tell: Callable[[str], None] = lambda _: None,
         on_progress: Callable[[Tally], None] = lambda _: None,
         by: str = BY,
+        history: HistoryWriter | None = None,
     ) -> None:
         self.tally = Tally()
         self._bus = bus
@@ -393,6 +396,7 @@ class Operator:
         self._stop = stop or anyio.Event()
         self._tell = tell
         self._by = by
+        self._history = history
         self._on_progress = on_progress
         self._backoff = Backoff(first_s=0.2, max_s=5.0)
         self._full: set[str] = set()
@@ -481,7 +485,11 @@ class Operator:
 
     async def replay_letter(self, entry: ParkedLetter, letter: DeadLetter) -> None:
         """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""
-        await self._publish(replay_of(letter))
+        replay = replay_of(letter)
+        await self._publish(replay)
+        if replay.is_task and self._history is not None:
+            task = replace(task_of(letter), generation=letter.generation + 1, attempt=1, not_before=None)
+            self._history.add(task, letter.origin, "queued", self.coord.clock.now())
         again = letter.generation + 1 if letter.generation != entry.generation else None
         await self._mark(entry, "replayed", replayed_as=again)
 

@@ -79,7 +79,7 @@ class CommandClient:
             command: the command.
             task_id: the task that it is about.
             node: only the roles of this node.
-            role: only this role; `tier-executor` means the executors of all tiers.
+            role: only this role; `tier-executor` means the executors of all tiers, and `=NAME` exactly this one.
             wait_s: seconds in which answers are collected.
             enough: gets the answers so far, and ends the wait early if it returns true.
 

@@ -111,9 +111,9 @@ class ControlActor(ConsumerActor):
                 return  # the client has its own deadline
 
     def _is_meant(self, control: Control) -> bool:
-        # `tier-executor` means all tiers, `tier-executor-light` one.
+        # `tier-executor` means all tiers, `tier-executor-light` one, of all services. With `=` it is the whole name.
         role = control.role
-        right_role = role is None or self._role == role or self._role.startswith(f"{role}-")
+        right_role = role is None or self._role == role.removeprefix("=") or self._role.startswith(f"{role}-")
         return right_role and control.node in (None, self._node)
 
 

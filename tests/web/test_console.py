@@ -138,7 +138,19 @@ async def test_a_task_in_a_paused_queue_is_found_and_cancelled(up, operator):
     await operator.act("cancel", id=first)
     await operator.act("resume-queues", scope="all")
     await operator.sees(f"/task?id={second}", "State succeeded")
-    assert "State cancelled" in await operator.sees(f"/task?id={first}", "Not started")
+    assert "State cancelled" in await operator.sees(f"/task?id={first}", "No attempt")
+
+
+async def test_a_replay_can_be_cancelled_while_it_waits(up, operator):
+    (id_,) = await up.submit(shop.refund, "mistake")
+    await operator.sees("/letters?q=mistake", " 1 found")
+    await operator.sees("/queues", "work.shop")
+    await operator.act("pause-queues", id="work.shop")
+    await operator.act("replay", id=id_)
+    await operator.sees(f"/task?id={id_}", "State queued")
+    assert "Done: 1 of 1." in await operator.act("cancel", scope="all", filter="q=mistake")
+    await operator.act("resume-queues", id="work.shop")
+    await operator.sees(f"/task?id={id_}", "No attempt of replay 1")
 
 
 async def test_executors_are_paused_and_resumed(operator):
@@ -161,7 +173,7 @@ async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up,
     (id_,) = await up.submit(shop.refund, "edit-1")
     await operator.sees(f"/letter?id={id_}", "edit-1")
     for args, version, error in (
-        ("[1234]", "0.0", "must be a JSON object"),
+        ("[1234]", "0.0", "Expected `object`"),
         ('{"order": 1234}', "0.0", "argument 'order' must be str"),
         ('{"odrer": "1234"}', "0.0", "has no argument 'odrer'"),
         ('{"order": "1234"}', "0.7", "edited meanwhile"),

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
+from fogactors.app.web.formats import indented
 from fogactors.app.web.hiding import Hider
 from fogactors.app.web.index import Index, TaskFilter
 from fogactors.coord.history import Page
@@ -44,6 +45,8 @@ async def states(index, **wanted):
     ("wanted", "ids"),
     [
         ({"q": "n=7"}, "a"),
+        ({"q": "text=5%ü"}, "c"),
+        ({"q": "N=7"}, ""),
         ({"q": "7"}, "ab"),
         ({"q": "shop -timeout"}, "a"),
         ({"q": "%"}, "c"),
@@ -60,7 +63,7 @@ async def test_a_filter_finds_its_tasks(index, wanted, ids):
         index,
         record("a", args=b'{"n": 7, "password": "hunter"}'),
         record("b", "failed", 100, 9, args=b'{"n":70}', error=ErrorInfo(type="Timeout")),
-        record("c", "succeeded", 1000, 1, name="mail.send", args=b'{"text":"5%"}'),
+        record("c", "succeeded", 1000, 1, name="mail.send", args=rb'{"text":"5%\u00fc"}'),
     )
     assert "".join(await states(index, **wanted)) == ids
 
@@ -77,6 +80,12 @@ async def test_a_repeated_chunk_counts_once(index):
     for _ in range(2):
         await add(index, record("a"))
     assert [row["succeeded"] for row in await index.totals(0)] == [1]
+
+
+@pytest.mark.asyncio
+async def test_old_totals_get_coarser_and_keep_their_sum(index):
+    await add(index, *(record(str(ago_s), ago_s=ago_s) for ago_s in (0, 10, 7180, 7190, 7200)))
+    assert [row["succeeded"] for row in await index.totals(0, step_s=5)] == [3, 1, 1]
 
 
 @pytest.mark.asyncio
@@ -101,6 +110,7 @@ async def test_a_task_with_a_lost_record_does_not_run_or_wait_for_ever(index):
         ("t", rb'{"p\u0061ssword":"x"}', '{"password":"(hidden)"}'),
         ("t", b'{"a":"\\"","password":"cut of', '{"a":"\\"","password":"(hidden)"'),
         ("shop.pay", b'{"card":1,"n":2}', '{"card":"(hidden)","n":2}'),
+        ("", b'{"card":1}', '{"card":"(hidden)"}'),
         ("bank.send", b'{"to":"x"}', '{"to":"(hidden)"}'),
         ("bank.send", b'"a result"', '"(hidden)"'),
     ],
@@ -114,3 +124,17 @@ def test_an_edit_keeps_a_hidden_value_and_cannot_move_it_into_view():
     assert HIDER.restored("t", b'{"n":2,"user":{"password":"(hidden)"}}', old) == old.replace(b"1", b"2")
     with pytest.raises(ValueError, match="no hidden value at 'n'"):
         HIDER.restored("t", b'{"n":"(hidden)"}', old)
+
+
+def test_an_edit_cannot_give_an_item_of_a_list_the_hidden_value_of_another():
+    old = b'[{"user":"ann","password":"a"},{"user":"bob","password":"b"}]'
+    ann, bob = (b'{"user":"%b","password":"(hidden)"}' % name for name in (b"ann", b"bob"))
+    for edited in (b"[%b]" % bob, b"[%b,%b]" % (bob, ann)):
+        with pytest.raises(ValueError, match="one item at a time"):
+            HIDER.restored("t", edited, old)
+
+
+def test_deep_json_does_not_grow_on_its_way_to_a_page():
+    deep = b'{"a":%b1%b,"password":"x"}' % (b"[" * 300, b"]" * 300)
+    assert indented(deep.decode()) == deep.decode()
+    assert HIDER.shown("t", deep).endswith('"password":"(hidden)"')

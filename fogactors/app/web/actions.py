@@ -92,23 +92,28 @@ async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -
 
 async def _cancel(monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
     for id_ in ids:
-        row = await monitor.index.task(id_)
+        row, letter = await monitor.index.task(id_), await monitor.coord.letters.get(id_)
+        generation = letter.living if letter else 0
         # The store forgets a result long before the history does, and would then take the cancellation.
-        if row is not None and row["state"] in ENDS:
+        if row is not None and row["state"] in ENDS and row["generation"] >= generation:
             job.note(f"{id_} has ended already: {row['state']}")
             continue
         found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
         if found.state == "cancelled":
-            await monitor.index.mark_cancelled(id_)
+            await monitor.index.mark_cancelled({id_: generation})
             job.done += 1
         else:
             job.note(f"{id_}: {found.note}")
 
 
+def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
+    return Operator(monitor.bus, monitor.coord, by=f"{user} (console)", history=monitor.history, **options)
+
+
 async def _on_letters(
     act: Callable[[Operator, Selection], Awaitable[object]], monitor: Monitor, job: Job, ids: Sequence[str]
 ) -> None:
-    operator = Operator(monitor.bus, monitor.coord, tell=job.note, by=f"{job.user} (console)")
+    operator = _operator(monitor, job.user, tell=job.note)
     try:
         await act(operator, Selection(ids=tuple(ids)))
     finally:
@@ -127,7 +132,7 @@ async def _pause_queues(monitor: Monitor, job: Job, ids: Sequence[str], *, pause
 async def _command(command: Command, monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
     for id_ in ids:
         node, _, role = id_.rpartition("/")
-        replies = await monitor.commands.ask(command, node=node, role=role, enough=bool)
+        replies = await monitor.commands.ask(command, node=node, role=f"={role}", enough=bool)
         if replies and not replies[0].error:
             job.done += 1
         else:
@@ -264,7 +269,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
         ConfigError: the arguments do not fit, or the letter has changed since the form was shown.
         FogError: the broker or the store failed.
     """
-    operator = Operator(monitor.bus, monitor.coord, by=f"{user} (console)", full_wait_s=0)
+    operator = _operator(monitor, user, full_wait_s=0)
     signatures = await monitor.signatures()
     entry = await operator.get(form.get("id", ""))
     if (entry.state, f"{entry.generation}.{entry.revision}") != ("parked", form.get("version")):
@@ -276,7 +281,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
         by_name = msgspec.json.decode(args, type=dict[str, Raw])
         new = edited(letter, msgspec.json.format(args, indent=-1))
     except BAD_VALUE as error:
-        raise ConfigError(f"the arguments must be a JSON object: {reason(error)}") from None
+        raise ConfigError(f"cannot use these arguments: {reason(error)}") from None
     known = [each for each in signatures.values() if each.name == task.name]
     if len(known) == 1:  # otherwise no worker runs, or two services use this name
         _check(known[0].parameters, by_name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import accumulate
 from typing import Final
 
 import msgspec
@@ -13,6 +14,8 @@ from fogactors.calls import BAD_VALUE
 from fogactors.errors import ConfigError
 from fogactors.text import printable_json
 
+DEEPEST: Final = 32
+"""Levels of JSON that are taken apart. The cost of each grows with the size of the whole."""
 _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
 
@@ -57,6 +60,8 @@ def number(value: float | None) -> str:
 
 def indented(text: str) -> str:
     """Return JSON with a line for each value; other text as it is."""
-    with suppress(*BAD_VALUE):
-        return printable_json(msgspec.json.format(text))
+    brackets = re.findall(r"[][{}]", re.sub(r'"(?:[^"\\]|\\.)*+"?', "", text))
+    if max(accumulate(1 if each in "[{" else -1 for each in brackets), default=0) <= DEEPEST:
+        with suppress(*BAD_VALUE):
+            return printable_json(msgspec.json.format(text))
     return text

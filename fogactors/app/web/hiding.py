@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 from msgspec import Raw
 
+from fogactors.app.web.formats import DEEPEST
 from fogactors.calls import BAD_VALUE
 
 HIDDEN: Final = b'"(hidden)"'
@@ -24,17 +25,24 @@ class Hider:
 
     def __init__(self, patterns: Iterable[str]) -> None:
         self._patterns = [(task or "*", key.lower()) for task, _, key in (each.rpartition(":") for each in patterns)]
-        self.hides = lru_cache(4096)(self._hides)
+        self._hides_short = lru_cache(4096)(self._matches)
 
-    def _hides(self, task: str, key: str) -> bool:
-        return any(fnmatchcase(task, name) and fnmatchcase(key.lower(), pattern) for name, pattern in self._patterns)
+    def hides(self, task: str, key: str) -> bool:
+        """Return whether a key is hidden. For a message without a task's name, the keys of all tasks are."""
+        return (self._hides_short if len(key) < 100 else self._matches)(task, key)
+
+    def _matches(self, task: str, key: str) -> bool:
+        keys = (pattern for name, pattern in self._patterns if not task or fnmatchcase(task, name))
+        return any(fnmatchcase(key.lower(), pattern) for pattern in keys)
 
     def shown(self, task: str, raw: bytes) -> str:
         """Return the arguments or the result of a task as compact JSON, without the hidden values."""
         if raw and self.hides(task, "") and not raw.startswith(b"{"):  # all of this task is hidden
             return HIDDEN.decode()
+        if b"\\" in raw:  # other clients write `\u00fc`, which a search for `ü` must find
+            raw = _STRING.sub(_respelled, raw)
         keys = (found for found in _STRING.finditer(raw) if found[2])
-        if first := next((key for key in keys if self.hides(task, _unquoted(key[1]))), None):
+        if first := next((key for key in keys if self.hides(task, key[1][1:-1].decode(errors="replace"))), None):
             try:
                 raw = self._masked(task, raw)
             except BAD_VALUE:  # cut off by the history, or no JSON: the end of the value is unknown
@@ -43,10 +51,13 @@ class Hider:
             raw = msgspec.json.format(raw, indent=-1)
         return raw.decode(errors="replace")
 
-    def _masked(self, task: str, raw: bytes) -> bytes:
+    def _masked(self, task: str, raw: bytes, depth: int = 0) -> bytes:
+        if depth > DEEPEST:  # each level holds a copy
+            raise RecursionError
         parts = _split(raw)
         for key, part in parts.items():
-            parts[key] = HIDDEN if isinstance(key, str) and self.hides(task, key) else self._masked(task, part)
+            is_hidden = isinstance(key, str) and self.hides(task, key)
+            parts[key] = HIDDEN if is_hidden else self._masked(task, part, depth + 1)
         return _joined(parts, raw)
 
     def restored(self, task: str, edited: bytes, old: bytes) -> bytes:
@@ -54,6 +65,10 @@ class Hider:
         if HIDDEN not in edited:
             return edited
         parts, before = _split(edited), _split(old)
+        if 0 in parts:  # the items of a list are told apart only by their position
+            changed = sum(self.shown(task, parts[at]) != self.shown(task, before.get(at, b"")) for at in parts)
+            if changed > 1 or len(parts) != len(before):
+                raise ValueError("in a list with hidden values, change one item at a time, and add or remove none")
         for key, part in parts.items():
             if part != HIDDEN:
                 parts[key] = self.restored(task, part, before.get(key, b"null"))
@@ -64,11 +79,11 @@ class Hider:
         return _joined(parts, edited)
 
 
-def _unquoted(string: bytes) -> str:
+def _respelled(string: re.Match[bytes]) -> bytes:
     try:
-        return msgspec.json.decode(string)
+        return msgspec.json.encode(msgspec.json.decode(string[1])) + (string[2] or b"")
     except BAD_VALUE:
-        return string[1:-1].decode(errors="replace")
+        return string[0]
 
 
 def _split(raw: bytes) -> dict[str | int, bytes]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
 import anyio
@@ -20,6 +20,7 @@ from fogactors.app.web.formats import moment
 from fogactors.app.web.hiding import Hider
 from fogactors.calls import brief
 from fogactors.coord.history import Page
+from fogactors.errors import ConfigError
 from fogactors.messages import TaskState, Text
 from fogactors.tasks.history import Record, State, records_of
 
@@ -28,9 +29,13 @@ Row = sqlite3.Row
 
 ROWS: Final = 50
 """Rows of one page."""
+WORDS: Final = 8
 BUCKET_S: Final = 5
 TOTALS_S: Final = 24 * 3600
 """The resolution and the length of the charts."""
+FINE_S: Final = 4000
+COARSE_S: Final = 240
+"""Totals that are older than the first get this resolution, which is that of the chart of six hours."""
 SETTLE_S: Final = 30.0
 """Seconds in which the history and the broker's statistics learn of a change."""
 
@@ -65,14 +70,22 @@ ON CONFLICT DO UPDATE SET (position, generation, rank, at, state, attempt, worke
     = (?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, ?17, ?18)
 WHERE (?8, ?9, ?10) >= (generation, rank, at)
 """
-_COUNT: Final = """
+_OR_ADD: Final = """
+ON CONFLICT DO UPDATE SET count = count + excluded.count, runs = runs + excluded.runs,
+    wait_s = wait_s + excluded.wait_s, max_wait_s = max(max_wait_s, excluded.max_wait_s),
+    run_s = run_s + excluded.run_s, max_run_s = max(max_run_s, excluded.max_run_s)
+"""
+_COUNT: Final = f"""
 INSERT INTO totals
 SELECT CAST(at / ?2 AS INTEGER) * ?2, name, substr(worker, instr(worker, '/') + 1), state, count(*), count(started),
     total(wait_s), ifnull(max(wait_s), 0), total(at - started), ifnull(max(at - started), 0)
 FROM attempts WHERE position > ?1 AND state NOT IN ('running', 'handed_back') GROUP BY 1, 2, 3, 4
-ON CONFLICT DO UPDATE SET count = count + excluded.count, runs = runs + excluded.runs,
-    wait_s = wait_s + excluded.wait_s, max_wait_s = max(max_wait_s, excluded.max_wait_s),
-    run_s = run_s + excluded.run_s, max_run_s = max(max_run_s, excluded.max_run_s)
+{_OR_ADD}
+"""
+_OLD: Final = f"FROM totals WHERE at < ? AND at % {COARSE_S}"
+_COARSEN: Final = f"""
+INSERT INTO totals SELECT at - at % {COARSE_S}, name, tier, state, count, runs, wait_s, max_wait_s, run_s, max_run_s
+{_OLD} {_OR_ADD}
 """
 _SUMS: Final = f"""
 total(count) FILTER (WHERE state = 'succeeded') AS succeeded, total(count) FILTER (WHERE state IN {FAILURES}) AS failed,
@@ -119,17 +132,24 @@ class TaskFilter(Paged, frozen=True):
             "at <= ?": self.until and moment(self.until, now),
         }
         terms, values = [term for term in given if given[term] != ""], [each for each in given.values() if each != ""]
-        for word in self.q.split():
+        if len(words := self.q.split()) > WORDS:
+            raise ConfigError(f"the search has too many words; use at most {WORDS}")
+        for word in words:
             excludes = word.startswith("-") and word != "-"
-            text = re.sub(r"[%_\\]", r"\\\g<0>", word[excludes:])
-            likes = [(column, text) for column in ("id", "name", "args", "error", "worker", "traceparent")]
-            key, is_pair, value = text.partition("=")
-            if is_pair:
-                likes += [("args", f'"{key}":{each}') for each in (f'"{value}"', f"{value},", f"{value}}}")]
-            either = " OR ".join(rf"{column} LIKE ? ESCAPE '\'" for column, _ in likes)
+            either, texts = _condition(word[excludes:])
             terms.append(f"NOT ({either})" if excludes else f"({either})")
-            values += [f"%{each}%" for _, each in likes]
+            values += texts
         return " AND ".join(terms) or "1", values
+
+
+def _condition(word: str) -> tuple[str, list[str]]:
+    """Return the SQL and the values that find one word of a search."""
+    key, _, value = word.partition("=")
+    if key.isidentifier() and value:
+        pairs = [f'"{key}":{each}' for each in (msgspec.json.encode(value).decode(), f"{value},", f"{value}}}")]
+        return " OR ".join(["instr(args, ?)"] * len(pairs)), pairs
+    columns, text = ("id", "name", "args", "error", "worker", "traceparent"), re.sub(r"[%_\\]", r"\\\g<0>", word)
+    return " OR ".join(rf"{column} LIKE ? ESCAPE '\'" for column in columns), [f"%{text}%"] * len(columns)
 
 
 class Index:
@@ -181,6 +201,8 @@ class Index:
         run("DELETE FROM tasks WHERE at <= ? AND position < ?", (first / 1e6, first))
         run("DELETE FROM attempts WHERE position < ?", (first,))
         run("DELETE FROM totals WHERE at < ?", (now - TOTALS_S,))
+        run(_COARSEN, (now - FINE_S,))
+        run(f"DELETE {_OLD}", (now - FINE_S,))
 
     def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
         rank = 0 if it.state == "queued" else 2 if it.state in ENDS else 1
@@ -192,9 +214,10 @@ class Index:
             *(self._hider.shown(it.name, it.args), it.value and self._hider.shown(it.name, it.value)),
         )
 
-    async def mark_cancelled(self, id_: str) -> None:
-        """Show a queued task as cancelled. Its record is written only when it reaches an executor."""
-        await self._rows("UPDATE tasks SET state = 'cancelled', rank = 2 WHERE id = ? AND rank < 2", id_)
+    async def mark_cancelled(self, generations: Mapping[str, int]) -> None:
+        """Show queued tasks as cancelled, by id. Their records are written only when they reach an executor."""
+        query = "UPDATE tasks SET state = 'cancelled', rank = 2 WHERE id = ? AND generation <= ? AND rank < 2"
+        await self._run(lambda: self._db.executemany(query, generations.items()))
 
     async def compare(
         self, now: float, running: Collection[str], crowded: Collection[str], empty: Collection[str]

@@ -29,6 +29,7 @@ from fogactors.errors import CoordError, FogError, WireError, leaves
 from fogactors.messages import ClusterChange, Command, Reason, Text
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.tasks.commands import CommandClient
+from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.inspection import Inspection, Signature
 from fogactors.tasks.tracker import Tracker
 from fogactors.wire.codec import decode
@@ -93,6 +94,7 @@ class Monitor:
         self.coord = coord
         self.commands = CommandClient(bus)
         self.tracker = Tracker(bus, coord, result_ttl_s=settings.coord.result_ttl_s, now=coord.clock.now)
+        self.history = HistoryWriter(coord)
         self.hider = Hider(settings.console.hide)
         self.index = Index(self.hider)
         self.facts: Facts | None = None
@@ -104,6 +106,7 @@ class Monitor:
         self.caught_up = anyio.Event()
         self._is_guest = is_guest
         self._watched_until = -math.inf
+        self._cancellations_at = -math.inf
         self._wake = anyio.Event()
         self._states: dict[str, str] = {}
         self._letters: dict[object, Letters] = {}
@@ -143,6 +146,7 @@ class Monitor:
             loops.start_soon(self._repeat, "workers", self._inspect)
             loops.start_soon(self._repeat, "history", self._read_history)
             loops.start_soon(self._follow_cluster)
+            loops.start_soon(self.history.run)
 
     async def _repeat(self, part: str, read: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -205,6 +209,9 @@ class Monitor:
                 return
 
     async def _compare(self) -> None:
+        if anyio.current_time() >= self._cancellations_at:  # seldom, because there may be 100,000
+            self._cancellations_at = anyio.current_time() + UNWATCHED_S
+            await self.index.mark_cancelled(await self.coord.cancelled())
         if self.errors or self.facts is None or self.facts.queues is None:
             return
         executors = [each for _, _, each in self.executors]

@@ -28,7 +28,8 @@ View = Callable[[Monitor, Query], Awaitable[Values]]
 WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
 STORE_S: Final = 1.0
 """Time for the store on pages that are of use without it."""
-BODY_BYTES: Final = 16_384
+BODY_BYTES: Final = 65_536
+"""Bytes of a dead letter that are shown. Longer arguments cannot be edited here."""
 
 
 def parsed(query: Query, kind: type[T]) -> T:
@@ -109,7 +110,8 @@ async def letter(monitor: Monitor, query: Query) -> Values:
     values: Values = {"entry": entry, "letter": found, "args": None, "body": None}
     try:
         its = task_of(found)
-        values["args"] = monitor.hider.shown(its.name, bytes(its.args))
+        shown = monitor.hider.shown(its.name, bytes(its.args)[:BODY_BYTES])
+        values["args" if len(its.args) <= BODY_BYTES else "body"] = shown
     except WireError:
         if found.content_type.startswith("application/json"):  # values cannot be hidden in other formats
             values["body"] = monitor.hider.shown(found.name or "", found.body[:BODY_BYTES])

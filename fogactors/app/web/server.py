@@ -30,7 +30,6 @@ from fogactors.roles.base import controlled, with_link
 CLOSE_S: Final = 2
 """Seconds that requests get to finish at a stop."""
 CONNECT_S: Final = 3.0
-CONNECTIONS: Final = 200
 
 
 class _Server(uvicorn.Server):
@@ -85,7 +84,6 @@ class WebConsole(Actor[Any]):
             access_log=False,  # searches have arguments in them
             server_header=False,
             proxy_headers=False,
-            limit_concurrency=CONNECTIONS,
             timeout_graceful_shutdown=CLOSE_S,
             ssl_certfile=self._config.cert_file or None,
             ssl_keyfile=self._config.key_file or None,

@@ -296,6 +296,10 @@ class TierExecutor(Actor[Any]):
             return "another task is to be run alone"
         return "draining" if self._draining else "paused" if self._pause_state.paused else None
 
+    def _refusal(self, held: Held) -> str | None:
+        """Return why a task that was out of the run queue for a moment must not go there."""
+        return "its queue is paused" if held.subscription.queue in self._intake.paused else self._refuses
+
     def _tell(self, message: object) -> None:
         # Not through a ref, which could reach the next incarnation.
         with suppress(ActorError):
@@ -512,8 +516,8 @@ class TierExecutor(Actor[Any]):
             return True
         elif held.task in self._cancelled:  # cancelled during the look-up
             await self._settler.cancelled(held)
-        elif self._refuses is not None:
-            await self._settler.hand_back(held, self._refuses)
+        elif why := self._refusal(held):
+            await self._settler.hand_back(held, why)
         elif is_unknown(held):
             await self._offer_to_others(held)
         else:
@@ -631,7 +635,7 @@ class TierExecutor(Actor[Any]):
         held.job = None
         if held.stopped is not None:
             await self._settle(held, held.stopped)
-        elif delay_s or self._refuses is not None:
+        elif delay_s or self._refusal(held):
             self._limiter.forget(held)
             self._queue.ended(held)
             postpone = partial(self._settler.postpone, held, delay_s or MIN_STEP_S)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from itertools import islice
 
+from fogactors.messages import Count
 from fogactors.tasks.budget import Claimant
 from fogactors.tasks.context import progress_of
 from fogactors.tasks.executor.policy import Source, Turn, choose, sources
@@ -31,15 +32,17 @@ class Load:
         waiting: tasks in the run queue.
         helping: whether it also takes tasks of smaller tiers.
         unrecorded: results that went to `results.pending` since its start, because the store was unavailable.
+        limited: those of the waiting tasks that wait for a permit, and not for room.
     """
 
     tier: str
     size: Amount
     free: Amount
-    running: int
-    waiting: int
+    running: Count
+    waiting: Count
     helping: bool
     unrecorded: int = 0
+    limited: Count = 0
 
 
 class RunQueue:
@@ -97,7 +100,9 @@ class RunQueue:
         return len(self._limited)
 
     def load(self, *, helping: bool, unrecorded: int) -> Load:
-        return Load(self._own, self._size, self.free, len(self._running), self.waiting, helping, unrecorded)
+        return Load(
+            self._own, self._size, self.free, len(self._running), self.waiting, helping, unrecorded, self.limited
+        )
 
     def where(self, task_id: str, worker: str, at: datetime, now: float) -> TaskWhere | None:
         """Return the state of a task, or `None` if it is not here.
