@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -33,6 +33,7 @@ from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
 from fogactors.coord import Coord, MemoryCoord, MemoryStore
 from fogactors.coord.schedules import Definition
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
+from fogactors.errors import ActorDead
 from fogactors.messages import TaskResult
 from fogactors.messaging.embedded import name_broker
 from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
@@ -166,8 +167,9 @@ class Fog:
         raise AssertionError(f"the {tier} executor is not idle after {timeout:g} s: {await self.load(tier)}")
 
     async def stop(self) -> None:
-        """Stop all roles, as SIGTERM does: executors drain."""
-        await self.actors.stop(self.actors.ref("fogactors"))
+        """Stop all roles, as SIGTERM does: executors drain. Idempotent."""
+        with suppress(ActorDead):
+            await self.actors.stop(self.actors.ref("fogactors"))
 
     def kill(self, role: str, reason: str = "killed by the test") -> int:
         """End one role, e.g. `tier-executor-light`, as a crash of its process would: its connection is cut, and what an

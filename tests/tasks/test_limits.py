@@ -9,12 +9,16 @@ import anyio
 import pytest
 
 from fogactors import Service
+from fogactors.app.queues import set_paused
+from fogactors.coord import MemoryCoord
 from fogactors.coord.limits import Permit, Wait
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
+from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import (
     DuplicateResult,
     LimitsUnavailable,
     PermitLost,
+    TaskHandedBack,
     TaskIsolated,
     TaskStarted,
     ThreadAbandoned,
@@ -164,6 +168,31 @@ async def test_a_pause_hands_back_waiting_tasks():
         shop.go.set()
         await eventually(lambda: fog.ready("tasks.normal") == 2, "both tasks in their queue")
         assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
+
+
+async def test_waiting_tasks_of_a_paused_queue_are_passed_and_run_after_the_pause():
+    shop = Shop(at_once=1)
+    async with shop.testing() as fog:
+        queue = MemoryCoord(fog.store), CommandClient(fog.bus), ["tasks.normal"]
+        handles = await shop.submit(3)
+        await wait_limited(handles[2])
+        await set_paused(*queue, paused=True)
+        await fog.recorder.wait_for(TaskHandedBack)
+        await shop.finish([await shop.work.options(priority="high").submit(3)])
+        assert shop.started == [0, 3]
+        await set_paused(*queue, paused=False)
+        await shop.finish(handles)
+
+
+async def test_a_drain_hands_back_waiting_tasks_and_frees_the_permit():
+    shop = Shop(at_once=1)
+    async with shop.testing(limit_lease_s=3600) as fog:
+        await wait_limited((await shop.submit(3))[2])
+        await fog.stop()
+        await eventually(lambda: fog.ready("tasks.normal") == 3, "all tasks in their queue")
+        assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
+        assert await MemoryCoord(fog.store).limits.acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
+    assert shop.started == [0]
 
 
 async def test_crashes_of_its_worker_do_not_add_up_for_a_waiting_task():
