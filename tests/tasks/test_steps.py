@@ -181,3 +181,21 @@ async def test_a_mistake_fails_the_task_in_one_line_without_a_retry(body, text):
     assert result.error is not None
     assert text in result.error.message
     assert (result.attempts, result.error.message.count("\n")) == (1, 0)
+
+
+async def test_a_task_that_a_step_has_submitted_is_not_submitted_by_the_retry():
+    shop, sent = Service("shop"), []
+
+    @shop.task
+    async def mail(attempt: int) -> None:
+        sent.append(attempt)
+
+    @shop.task(retry=1)
+    async def fulfil(ctx: Context = Context()) -> None:
+        await shop.handle(await ctx.step("mail", lambda: mail.submit(ctx.attempt))).result(timeout=10)
+        if ctx.attempt == 1:
+            raise OSError
+
+    async with shop.testing():
+        await (await fulfil.submit()).result(timeout=30)
+    assert sent == [1]
