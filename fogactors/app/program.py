@@ -162,6 +162,7 @@ class Program:
                 publish_timeout_s=settings.bus.publish_timeout_s,
                 max_time_limit_s=settings.bus.max_time_limit_s,
                 routes=routes,
+                history=settings.history.keep_s > 0,
             ),
             emit=self.system.events.emit,
             time_limit_s=settings.tasks.time_limit_s,

@@ -67,7 +67,7 @@ class Run(Struct, frozen=True, kw_only=True):
     Attributes:
         task_id: the id of its task.
         due: its due time.
-        submitted: when a worker last began to publish it.
+        submitted: when a worker last began to publish it, or found its queue paused.
         state: `unfinished` until its task has a result; `unknown` if there was none for too long.
     """
 

@@ -29,7 +29,7 @@ from fogactors.errors import (
     TaskDefinitionError,
     WireError,
 )
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import Priority, Task, TaskResult
 from fogactors.tasks.conversation import causation_id, correlation_id
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
@@ -141,9 +141,13 @@ class Submitter:
             wait.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._tracker.close()
+        await self.write_history()
+        return await self._group.__aexit__(exc_type, exc, tb)
+
+    async def write_history(self) -> None:
+        """Write the records of queued tasks, if the store takes them. Inside of `async with` this is automatic."""
         if self._history is not None:
             await self._history.close()
-        return await self._group.__aexit__(exc_type, exc, tb)
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of a task, and return its handle when the broker has confirmed it.
@@ -280,6 +284,10 @@ class Submitter:
         message.correlation_id = message.correlation_id or correlation_id() or id_
         message.causation_id = causation_id()
         return await self._send(message, deadline_s)
+
+    def queue_for(self, priority: Priority, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
+        """Return the queue of a task with these needs. Raises `NoTierFits`."""
+        return self._route(priority, self._tier_for(tier, cpu, memory_mb)).queue
 
     def _tier_for(self, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
         """Return the tier of a task with these needs. Raises `NoTierFits`."""

@@ -10,11 +10,14 @@ import anyio
 import pytest
 
 from fogactors import Context, RetryPolicy, Service
+from fogactors.app.queues import set_paused
 from fogactors.app.settings import load
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.messaging.embedded import embedded_store
 from fogactors.roles.totals import Totals
 from fogactors.tasks.client import Submitter
+from fogactors.tasks.commands import CommandClient
+from fogactors.tasks.events import DuplicateResult
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunLost, RunsMissed, RunSubmitted, ScheduleFailed
 from fogactors.tasks.schedules.scheduler import Scheduler
@@ -180,6 +183,15 @@ async def test_a_run_without_a_result_does_not_block_its_schedule_for_ever():
         assert (submitted(fog), len(fog.recorder.of(RunLost))) == (["01:00", "03:00"], 1)
 
 
+@pytest.mark.parametrize(("queue", "runs"), [("tasks.normal", 1), ("tasks.low_priority", 2)])
+async def test_a_run_is_not_presumed_lost_for_the_time_that_its_queue_is_paused(queue, runs):
+    async with Shop().testing(roles=("dlq-reaper",)) as fog:
+        for paused, hours in ((True, 3), (False, 1)):
+            await set_paused(fog.scheduler.coord, CommandClient(fog.bus), [queue], paused=paused)
+            await live(fog, hours * HOUR_S, fog.scheduler)
+        assert len(submitted(fog)) == runs
+
+
 async def test_a_run_that_an_outage_has_interrupted_is_not_presumed_lost():
     shop = Shop()
     async with shop.testing(roles=("dlq-reaper",)) as fog:
@@ -225,6 +237,32 @@ async def test_a_crash_at_any_call_neither_loses_nor_repeats_a_run(when):
         if not process.dead:
             break
     assert number > 5
+
+
+async def test_the_second_copy_of_a_limited_run_does_not_wait_for_a_permit():
+    # Its turn would come after the result has expired, so it would run.
+    service = Service("shop")
+
+    @service.task(rate="1/h")
+    async def report() -> None: ...
+
+    async with service.testing(skip_delays=False) as fog:
+        for seconds in (5, 0):
+            published = fog.now() - timedelta(seconds=seconds)
+            await fog.submitter.submit_raw(
+                report.name, report.call().args, task_id="shop/report/1", not_before=published
+            )
+        await fog.recorder.wait_for(DuplicateResult)
+        await service.handle("shop/report/1").result(timeout=10)
+
+
+async def test_an_unreadable_schedule_is_listed_with_its_error_beside_the_others():
+    shop = Shop()
+    async with shop.testing() as fog:
+        fog.store.schedules.bodies["shop/newer"] = b"{}"
+        newer, report = await shop.schedules.list()
+        assert "cannot be read" in newer.error
+        assert (newer.id, report.id, report.error) == ("shop/newer", "shop/report", "")
 
 
 async def test_an_unavailable_store_is_logged_once_and_delays_the_run():

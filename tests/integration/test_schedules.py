@@ -11,8 +11,10 @@ from uuid import uuid4
 import anyio
 import pytest
 
+from fogactors.tasks.history import records_of
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import run_id
+from tests.coord.test_contract_history import chunks_in
 from tests.integration.fog import Command, Fog, Services, store, until
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -124,6 +126,8 @@ async def test_a_worker_after_a_week_without_any_does_what_missed_says(fog: Fog)
         await until(lambda: len(starts(fog)) == 8, "the late runs")
         assert (await worker.stop()).code == 0
         assert [each.missed for each in await client.list(name)] == [0, 6, 7]
+        records = [each for chunk in await chunks_in(coord) for each in records_of(chunk)]
+        assert set(starts(fog)) <= {each.id for each in records if each.state == "queued"}
     assert {line["schedule"].partition("/")[2]: line["kept"] for line in worker.logged("RunsMissed")} == policies
 
 
@@ -154,5 +158,21 @@ async def test_commands_control_a_schedule_of_up_and_its_state_survives_a_kill(t
         assert "-02-29 00:00:00 UTC" in (await fog.run("schedule", "resume", leap, **env)).out
         refused = await fog.run("schedule", "remove", "no/such", **env)
         assert (refused.code, len(refused.said)) == (2, 1)
+    finally:
+        fog.clean_up()
+
+
+async def test_up_and_the_list_name_a_table_whose_service_is_mistyped(tmp_path):
+    fog, env = Fog(Services("", ""), tmp_path), {"RUNTIME_DIR": str(tmp_path)}
+    name = write_service(fog, {"daily": "every_s = 86400"})
+    settings = tmp_path / "actors.toml"
+    settings.write_text(settings.read_text() + settings.read_text().replace(name, "shpo"))
+    try:
+        up = fog.start("up", f"{name}:service", "--memory", **env)
+        await up.line('[schedules."shpo/daily"]')
+        await up.line(f"worker-{name} is up")
+        [warning] = (await fog.run("schedule", "list", **env)).said
+        assert '[schedules."shpo/daily"]' in warning
+        assert not (await fog.run("schedule", "list", name, **env)).said
     finally:
         fog.clean_up()

@@ -11,6 +11,7 @@ import typer
 
 from fogactors.app.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
 from fogactors.app.reach import open_store
+from fogactors.coord.schedules import service_of
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.tasks.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
 from fogactors.tasks.schedules.rules import ON_TIME_S
@@ -27,7 +28,9 @@ async def list_(
     json: Json = False,
 ) -> int:
     """List the schedules with their next and last runs."""
-    async with _connected() as client:
+    settings = remote_settings()
+    async with open_store(settings, "schedule") as coord:
+        client = ScheduleClient(coord)
         found, now = await client.list(service), await client.now()
     if json:
         print_json(found)
@@ -35,6 +38,9 @@ async def list_(
         _print_table(found, now)
     else:
         say("there are no schedules; those in code and settings appear when a worker of their service starts")
+    for name in sorted({table.name for table in settings.schedules} - {each.id for each in found}):
+        if service in ("", owner := service_of(name)):
+            say(f'no worker has read [schedules."{name}"]; start one of service {owner}, or correct that name')
     return 0
 
 
@@ -90,7 +96,8 @@ def _print_table(found: list[ScheduleStatus], now: datetime) -> None:
     table = PlainTable("schedule", "when", "next (UTC)", "last (UTC)", "state", *counts, numbers=counts)
     for each in found:
         last = (_time(each.last_run.due), each.last_run.state) if each.last_run else ("", "")
-        table.add_row(each.id, each.when, _time(each.next_run) or "paused", *last, str(each.missed), str(each.skipped))
+        upcoming = "paused" if each.is_paused else _time(each.next_run)
+        table.add_row(each.id, each.when, upcoming, *last, str(each.missed), str(each.skipped))
     make_console().print(table)
     for each in found:
         if each.error:

@@ -28,6 +28,7 @@ from fogactors.app.services import Embedded
 from fogactors.app.settings import Settings
 from fogactors.app.settings_load import masked
 from fogactors.app.workers import stop_with
+from fogactors.coord.schedules import service_of
 from fogactors.core import Events
 from fogactors.errors import BusError, ConfigError, StoppedAtBoot
 from fogactors.journal import Journal, copy
@@ -135,6 +136,9 @@ def up(
     if service_file:
         print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
         return
+    for table in settings.schedules:
+        if (owner := service_of(table.name)) not in (each.name for each in found):
+            say(f'[schedules."{table.name}"]: service {owner} does not run here; start its worker, or correct the name')
     default_registry.import_modules(settings.tasks.modules)
     # An executor that knows no task would only hold up those of others.
     roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")

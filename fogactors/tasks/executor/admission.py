@@ -172,9 +172,10 @@ def may_have_run(held: Held) -> bool:
 def is_checked_later(held: Held) -> bool:
     """Return whether the store is asked about earlier runs only when the task has a permit.
 
-    A task with a limit may come by many times before that. A redelivery is checked at once, to count its crash.
+    A task with a limit may come by many times before that. A redelivery is checked at once, to count its crash. So is a
+    first delivery: the second copy of a schedule's run might get its permit after the result of the first has expired.
     """
-    return held.definition.limit is not None and not held.delivery.redelivered
+    return held.definition.limit is not None and held.task.hops > 0 and not held.delivery.redelivered
 
 
 def early_by(held: Held, now: datetime, clock: Clock) -> float:

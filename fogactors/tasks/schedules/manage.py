@@ -12,7 +12,7 @@ from msgspec import Raw, Struct
 
 from fogactors.coord.base import Coord
 from fogactors.coord.schedules import Definition, Run, Schedule
-from fogactors.errors import CoordUnavailable, ScheduleError
+from fogactors.errors import CoordUnavailable, ScheduleError, WireError
 from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 
@@ -42,16 +42,16 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
     """
 
     id: str
-    task: str
-    args: Raw
-    when: str
-    is_declared: bool
-    is_paused: bool
-    next_run: datetime | None
-    last_run: Run | None
-    waiting: int
-    missed: int
-    skipped: int
+    task: str = ""
+    args: Raw = Raw(b"{}")
+    when: str = ""
+    is_declared: bool = False
+    is_paused: bool = False
+    next_run: datetime | None = None
+    last_run: Run | None = None
+    waiting: int = 0
+    missed: int = 0
+    skipped: int = 0
     error: str
 
     @classmethod
@@ -95,8 +95,16 @@ class ScheduleClient:
         return found
 
     async def get(self, ids: Iterable[str]) -> list[ScheduleStatus]:
-        """Return those of these schedules that exist."""
-        return [ScheduleStatus.of(schedule) for each in ids if (schedule := await self._coord.schedules.get(each))]
+        """Return those of these schedules that exist. One that cannot be read has only `id` and `error`."""
+        found: list[ScheduleStatus] = []
+        for each in ids:
+            try:
+                if schedule := await self._coord.schedules.get(each):
+                    found.append(ScheduleStatus.of(schedule))
+            except WireError as error:
+                text = f"its record cannot be read ({error}); upgrade fogactors if a newer version wrote it"
+                found.append(ScheduleStatus(id=each, error=text))
+        return found
 
     async def list(self, service: str = "") -> list[ScheduleStatus]:
         """Return the schedules of one service, by default of all, sorted by id."""

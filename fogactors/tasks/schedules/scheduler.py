@@ -16,13 +16,13 @@ from datetime import datetime
 from typing import Any, Final
 
 import anyio
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
-from fogactors.coord.base import RESULT_TTL_S, Coord
-from fogactors.coord.schedules import Definition, Schedule
+from fogactors.coord.base import PAUSED_QUEUES, RESULT_TTL_S, Coord
+from fogactors.coord.schedules import Definition, Schedule, Template
 from fogactors.core import Actor, StopRequested
-from fogactors.errors import CoordError, FogError
+from fogactors.errors import CoordError, FogError, NoTierFits
 from fogactors.messages import TaskResult
 from fogactors.tasks.client import Submitter
 from fogactors.tasks.commands import tell_cancelled
@@ -31,6 +31,7 @@ from fogactors.tasks.schedules import rules
 from fogactors.tasks.schedules.manage import PAGE, ScheduleClient
 from fogactors.tasks.schedules.rules import (
     DECLARATION,
+    ON_TIME_S,
     RunLost,
     RunSubmitted,
     ScheduleChanged,
@@ -125,6 +126,7 @@ class Scheduler:
         async with anyio.create_task_group() as group:
             for _ in range(min(AT_ONCE, len(todo))):
                 group.start_soon(work)
+        await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
         return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
 
@@ -196,9 +198,19 @@ class Scheduler:
         waited_s = (now - max(run.submitted, since)).total_seconds()
         if (result := await self.coord.result(run.task_id)) is not None:
             rules.end_run(schedule, run, result.state)
+        elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
+            # The wait begins anew, or runs would pile up in the queue and all start when it is resumed.
+            schedule.last = replace(run, submitted=now)
         elif not schedule.outbox and waited_s > rules.longest_run_s(schedule.definition, self.time_limit_s):
             rules.end_run(schedule, run, "unknown")
             events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
+
+    async def _is_queue_paused(self, task: Template) -> bool:
+        try:
+            queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
+        except NoTierFits:  # the next publish reports it
+            return False
+        return queue in await self.coord.members(PAUSED_QUEUES)
 
     async def _publish(self, claimed: Schedule) -> Schedule | None:
         """Publish the outbox, store how far that came, and return the schedule."""
