@@ -122,6 +122,16 @@ def redis_syncs_late(setup: Setup) -> Iterator[Problem]:
         )
 
 
+def history_too_large(setup: Setup) -> Iterator[Problem]:
+    store, history = setup.facts.store, setup.settings.history
+    if history.keep_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
+        yield Problem(
+            f"the history may take {history.max_mb} MiB, and Redis has {store.max_mb:g}",
+            "When Redis is full it takes no results.",
+            f"set [history] max_mb = {int(store.max_mb / 2)}, and restart dlq-reaper",
+        )
+
+
 # -- RabbitMQ
 
 
@@ -234,6 +244,7 @@ RULES: Final[tuple[Callable[[Setup], Iterator[Problem]], ...]] = (
     redis_evicts,
     redis_keeps_nothing,
     redis_syncs_late,
+    history_too_large,
     version_with_traps,
     tasks_taken_back_early,
     operator_policy,

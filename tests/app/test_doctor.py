@@ -28,6 +28,11 @@ def test_good_settings_have_no_finding():
     assert told() == []
 
 
+def test_a_history_that_could_fill_redis_is_a_finding():
+    [line] = with_store(max_mb=100.0)
+    assert "> set [history] max_mb = 50" in line
+
+
 def test_what_is_unknown_is_no_finding():
     assert with_store(eviction=None, keeps=None, sync=None) == []
 
