@@ -46,7 +46,7 @@ PAUSED_S: Final = 1.0
 AGED: Final = 20
 """The longest queues of a RabbitMQ whose oldest message is estimated; each costs a request or two."""
 SAMPLES: Final = ((600, 5), (3600, 60))
-"""For how many seconds RabbitMQ keeps samples by default, and the seconds between them."""
+"""The seconds for which RabbitMQ keeps samples by default, and the seconds between them."""
 WORKER: Final = "worker-"
 """The prefix of the role in the heartbeats of a service's worker."""
 

@@ -80,6 +80,8 @@ async def test_every_role_answers_a_ping():
         ("tier-executor", ["tier-executor-heavy", "tier-executor-light"]),
         ("tier-executor-light", ["tier-executor-light"]),
         ("dlq-reaper", ["dlq-reaper"]),
+        ("=tier-executor-light", ["tier-executor-light"]),
+        ("=tier-executor", []),
     ],
 )
 async def test_a_command_for_one_role_is_ignored_by_others(role, who):

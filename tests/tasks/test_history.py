@@ -5,16 +5,20 @@ from datetime import UTC, datetime
 import pytest
 from msgspec import Raw
 
+from fogactors.app.program import Program
+from fogactors.app.settings import Settings
+from fogactors.bus import Message
 from fogactors.coord import MemoryCoord, MemoryStore
 from fogactors.errors import ChildCrashed, CoordUnavailable
 from fogactors.journal import Journal
 from fogactors.messages import Task
 from fogactors.tasks.client import Submitter
-from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryWriter, records_of
+from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
+from fogactors.wire.topology import DLX
 from tests.coord.test_contract_history import chunks_in
 from tests.integration.fog import until
 from tests.tasks import fog_tasks
-from tests.tasks.harness import fog
+from tests.tasks.harness import fog, message
 
 pytestmark = pytest.mark.asyncio
 
@@ -91,3 +95,23 @@ async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp
             await coord.history.limit(60, 500)
             await coord.history.append(chunk)
             assert await chunks_in(coord) == kept
+
+
+async def test_the_reaper_sets_the_limits():
+    async with Program.start(Settings(history=HistoryConfig(max_mb=1)), ("dlq-reaper",), is_reached=True) as program:
+        for _ in range(10):
+            await program.context.coord.history.append(bytes(200_000))
+
+        async def is_trimmed():
+            return len(await chunks_in(program.context.coord)) == 5
+
+        await until(is_trimmed, "a history of 1 MiB")
+
+
+async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
+    async with Program.start(Settings(), ("dlq-reaper",), is_reached=True) as program:
+        bus = program.context.make_bus("test")
+        await bus.open()
+        await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))
+        await until(lambda: len(program.services.store.letters) == 1, "the dead letter")
+    assert [(each.id, each.state) for each in await records(program.services.store)] == [("foreign-1", "failed")]

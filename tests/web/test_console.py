@@ -18,7 +18,8 @@ from fogactors.app.found import Running
 from fogactors.app.web.actions import ACTIONS
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.messages import Beat, Task
+from fogactors.messages import Beat, ClusterChange, Task
+from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.tasks.history import HistoryWriter
 from fogactors.wire import encode
 from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
@@ -182,6 +183,14 @@ async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up,
         assert error in page
         assert args in page
     await operator.sees(f"/letter?id={id_}", '"order": "edit-1"')
+
+
+async def test_an_event_of_a_sentinel_is_on_the_page_of_the_cluster(up, operator):
+    await operator.sees("/cluster", "the broker is available")
+    change = ClusterChange(what="node_down", on=True, node="rabbit@a", seen_by="rabbit@b", at=datetime.now(UTC))
+    async with store(up.services) as coord:
+        await coord.notify(EVENTS_CHANNEL, encode(change).decode())
+    await operator.sees("/cluster", "rabbit@a: node down began, seen by rabbit@b")
 
 
 async def test_the_history_survives_a_kill(tmp_path):
