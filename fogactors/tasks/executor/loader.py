@@ -39,8 +39,9 @@ class Loader:
 
     async def wait_loaded(self) -> None:
         """Wait until the store has answered, at most for `LOAD_TIMEOUT_S`."""
-        with anyio.move_on_after(LOAD_TIMEOUT_S):
-            await self._loaded.wait()
+        if not self._loaded.is_set():
+            with anyio.move_on_after(LOAD_TIMEOUT_S):
+                await self._loaded.wait()
 
     def refresh(self) -> None:
         """Load again soon."""
