@@ -103,6 +103,20 @@ async def test_a_task_with_a_lost_record_does_not_run_or_wait_for_ever(index):
     assert set(await states(index, state="unknown")) == {"killed", "left"}
 
 
+@pytest.mark.asyncio
+async def test_a_flow_runs_as_long_as_its_steps_go_on(index):
+    for flow, state, ago_s in (("a.flow", "queued", 60), ("b.flow", "succeeded", 1), ("lost.flow", "succeeded", 60)):
+        await add(index, record(flow, "running", 90), record(f"{flow}.1", state, ago_s, parent=flow))
+    await index.compare(NOW, running=[], crowded=[], empty=[])
+    assert set(await states(index, state="unknown")) == {"lost.flow"}
+
+
+@pytest.mark.asyncio
+async def test_totals_count_the_steps_of_a_flow_and_not_the_flow(index):
+    await add(index, record("a.flow", run_s=3600), record("a.flow.1", run_s=1))
+    assert [(row["succeeded"], row["run_s"]) for row in await index.totals(0)] == [(1, 1)]
+
+
 @pytest.mark.parametrize(
     ("task", "raw", "shown"),
     [

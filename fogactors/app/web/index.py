@@ -19,6 +19,7 @@ from msgspec import Meta, Struct
 from fogactors.app.web.formats import moment
 from fogactors.app.web.hiding import Hider
 from fogactors.calls import brief
+from fogactors.coord.flows import FLOW
 from fogactors.coord.history import Page
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskState, Text
@@ -79,7 +80,8 @@ _COUNT: Final = f"""
 INSERT INTO totals
 SELECT CAST(at / ?2 AS INTEGER) * ?2, name, substr(worker, instr(worker, '/') + 1), state, count(*), count(started),
     total(wait_s), ifnull(max(wait_s), 0), total(at - started), ifnull(max(at - started), 0)
-FROM attempts WHERE position > ?1 AND state NOT IN ('running', 'handed_back') GROUP BY 1, 2, 3, 4
+FROM attempts WHERE position > ?1 AND state NOT IN ('running', 'handed_back') AND id NOT GLOB '*{FLOW}'
+GROUP BY 1, 2, 3, 4
 {_OR_ADD}
 """
 _OLD: Final = f"FROM totals WHERE at < ? AND at % {COARSE_S}"
@@ -92,6 +94,11 @@ total(count) FILTER (WHERE state = 'succeeded') AS succeeded, total(count) FILTE
 total(count) FILTER (WHERE state IN ('retrying', 'crashed')) AS retried, total(runs) AS runs,
 sum(wait_s) / sum(runs) AS wait_s, max(max_wait_s) AS max_wait_s,
 sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
+"""
+# No executor names a flow as running. It runs while one of its steps has not ended, or has just ended.
+_RUNNING_FLOWS: Final = f"""
+SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
+    AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
 """
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 
@@ -230,7 +237,8 @@ class Index:
             empty: the queues for which no task waits.
         """
         unknown = "UPDATE tasks SET state = 'unknown' WHERE rank < 2 AND max(at, ifnull(due, 0)) < ?"
-        before, ids = now - SETTLE_S, _array(running)
+        before = now - SETTLE_S
+        ids = _array([*running, *(row["id"] for row in await self._rows(_RUNNING_FLOWS, before))])
         gone = f"state = 'running' AND id NOT {_AMONG} AND worker NOT {_AMONG}"
         await self._rows(f"{unknown} AND {gone}", before, ids, _array(crowded))
         waits = f"state IN ('queued', 'retrying', 'crashed', 'handed_back') AND queue {_AMONG}"
