@@ -57,6 +57,7 @@ class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
     created: UTC
     correlation_id: str
     causation_id: str | None = None
+    traceparent: str | None = None
 
 
 class Node(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -13,7 +13,7 @@ from msgspec import Raw
 from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.trace import SpanKind, StatusCode
 
-from fogactors import Context, Event, Service, Skip, traced, traceparent
+from fogactors import Context, Event, Service, Skip, chain, traced, traceparent
 from fogactors.errors import MessageTooLarge, RemoteError
 from fogactors.otel import instrument, uninstrument
 from fogactors.tasks.events import TaskStarted
@@ -288,3 +288,12 @@ async def test_an_attempt_with_an_invalid_traceparent_begins_a_trace_that_its_re
     (span,) = spans.named("process in_loop")
     assert span.parent is None
     assert f"{span.context.trace_id:032x}" in result.traceparent
+
+
+@pytest.mark.asyncio
+async def test_all_steps_of_a_flow_are_in_one_trace_that_its_result_names(spans: Spans):
+    async with shop.testing():
+        result = await (await chain(in_loop.call(), in_loop.call()).submit()).outcome(30)
+    (trace,) = {span.context.trace_id for span in spans.ended}
+    assert f"{trace:032x}" in result.traceparent
+    assert set(map(spans.path, spans.named("query"))) == {"send chain(in_loop) > process in_loop > query"}

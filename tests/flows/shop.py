@@ -9,7 +9,7 @@ from pathlib import Path
 
 import anyio
 
-from fogactors import Outcome, Results, Service
+from fogactors import Context, Outcome, Results, Service, chain
 from fogactors.errors import ChildCrashed
 
 shop = Service("flows")
@@ -105,3 +105,20 @@ def write_total(numbers: list[int], path: Path) -> int:
 def poison() -> int:
     os.kill(os.getpid(), signal.SIGKILL)
     return 0
+
+
+@shop.task(at_once=1, rate="100/s")
+async def in_turn(number: int) -> None:
+    seen.append(str(number))
+    await hold("turn")
+
+
+@shop.task(retry=1)
+async def start_once(number: int, ctx: Context = Context()) -> int:
+    async def start() -> str:
+        return await chain(note.call("started"), times.call(number)).submit()
+
+    flow_id = await ctx.step("start", start)
+    if ctx.attempt == 1:
+        raise OSError("not yet")
+    return await shop.flow(flow_id).result(30)

@@ -1,6 +1,7 @@
 """Flows in the test kit."""
 
 import itertools
+import math
 import threading
 from datetime import timedelta
 
@@ -9,14 +10,18 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Outcome, Results, chain, gather, traced
+from fogactors.app.dlq import edited
+from fogactors.coord import MemoryCoord
 from fogactors.coord.flows import PAGE
 from fogactors.errors import CoordUnavailable, MessageTooLarge, ResultTimeout, TaskCancelled, TaskFailed
-from fogactors.messages import Task
+from fogactors.messages import Task, TaskResult
 from fogactors.roles import flow_repairer
 from fogactors.tasks.conversation import correlated
 from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
 from fogactors.tasks.executor import flows
 from fogactors.tasks.flows import advance, submit
+from fogactors.tasks.replay import replay_of
+from fogactors.tasks.requests import Refresh
 from fogactors.testing import eventually
 from fogactors.wire import decode
 from tests.flows.shop import (
@@ -25,12 +30,14 @@ from tests.flows.shop import (
     crash,
     fail,
     hold,
+    in_turn,
     measure,
     note,
     paged_total,
     report,
     seen,
     shop,
+    start_once,
     text,
     times,
     total,
@@ -115,6 +122,19 @@ async def test_the_key_of_a_limit_may_be_in_the_result_before_a_step():
         assert await handle.result(30) == 4
 
 
+async def test_steps_wait_for_a_limit_in_the_order_of_the_members():
+    seen.append("open turn")
+    async with shop.testing():
+        await run(gather(map(in_turn.call, range(25))))
+    assert [int(line) for line in seen if line.isdigit()] == list(range(25))
+
+
+async def test_a_step_starts_another_flow_once_and_waits_for_it():
+    async with shop.testing():
+        assert await run(chain(times.call(1), gather([start_once] * 10), total)) == 40
+    assert seen == ["started"] * 10
+
+
 async def test_a_flow_outlasts_the_results_of_its_steps():
     async with shop.testing() as fog:
         handle = await gather([times.call(20), hold.call("a")], into=total).submit()
@@ -147,6 +167,12 @@ async def test_the_history_has_a_flow_between_its_submitter_and_its_steps():
     assert found >= {(handle, "succeeded", "a-1"), (f"{handle}.2", "queued", handle)}
 
 
+async def test_the_history_has_a_result_only_under_the_name_by_which_the_console_hides_it():
+    async with shop.testing(roles=("tier-executor",), history=True) as fog:
+        await run(chain(times.call(1), text))
+    assert [each.name for each in await records(fog.store) if each.value == b'"xx"'] == [text.name]
+
+
 # -- failures
 
 
@@ -168,6 +194,22 @@ async def test_a_step_is_retried_with_the_same_input():
     async with shop.testing() as fog:
         fog.fail_next(total, OSError, times=2)
         assert await run(gather([times.call(2)], into=total.options(retry=2))) == 4
+
+
+@pytest.mark.parametrize(("edit", "value"), [(None, b"4"), (b'{"numbers":[7]}', b"7")])
+async def test_the_dead_letter_of_a_step_is_replayed_after_its_flow_has_expired(edit, value):
+    async with shop.testing() as fog:
+        fog.fail_next(total, OSError)
+        handle = await gather([times.call(2)], into=total.options(retry=0)).submit()
+        letter = await fog.dead_letters.wait_for(task=total, timeout=30)
+        await eventually(lambda: handle not in fog.store.flows.due, "the end of the flow", timeout=30)
+        fog.store.flows.clock = lambda: math.inf
+        fog.store.expire_now("results")
+        replay = replay_of(edited(letter, edit) if edit else letter)
+        await fog.bus.publish(replay.exchange, replay.key, replay.message, timeout=5)
+        result = await shop.wait(letter.id, 30)
+        assert result.error is None
+        assert bytes(result.value) == value
 
 
 async def test_a_poisoned_step_ends_the_flow():
@@ -205,6 +247,17 @@ async def test_cancel_stops_running_steps_and_starts_no_others():
         for number in range(1, 31):
             await shop.wait(f"{handle}.{number}", 30)
         assert await states(handle) == ["cancelled"] * 31
+
+
+async def test_a_worker_that_missed_the_cancel_of_a_flow_stops_its_steps_when_it_connects_again():
+    async with shop.testing() as fog:
+        handle = await chain(hold.call("a")).submit()
+        await reach("a")
+        await MemoryCoord(fog.store).cancel(
+            TaskResult(task_id=handle.id, name="", state="cancelled", finished=fog.now())
+        )
+        await fog.executor().ask(Refresh())
+        assert (await shop.wait(f"{handle}.1", 10)).state == "cancelled"
 
 
 @pytest.mark.parametrize("number", [1, 2])
@@ -275,6 +328,17 @@ async def test_steps_run_while_the_generator_is_read_and_a_failure_stops_the_rea
     async with shop.testing():
         with pytest.raises(TaskFailed, match="no luck"):
             await run(gather(itertools.chain([fail.options(retry=0)], map(times.call, itertools.count()))))
+
+
+async def test_a_generator_inside_a_progress_bar_is_read_once():
+    calls = map(times.call, range(4))
+
+    class Bar:
+        def __iter__(self):
+            yield from calls
+
+    async with shop.testing():
+        assert await run(gather(Bar())) == [0, 2, 4, 6]
 
 
 def breaking():

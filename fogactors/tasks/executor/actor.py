@@ -126,7 +126,7 @@ class TierExecutor(Actor[Any]):
         self._history = HistoryWriter(coord, config.worker) if config.history else None
         self._tasks: TaskGroup
         self._jobs: Jobs
-        self._cancelled = Cancellations(coord, lambda: self._cancel(self._cancelled.__contains__))
+        self._cancelled = Cancellations(coord, lambda: self._cancel(self._cancelled.should_stop))
         self._paused_queues = Loader(self._load_paused_queues)
 
     # -- start, messages and stop

@@ -15,6 +15,7 @@ import anyio
 from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, WireError
 from fogactors.messages import Task
+from fogactors.tasks.executor.flows import flow_of
 from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 
 MOST_TOLD: Final = 100_000
@@ -33,6 +34,10 @@ class Cancellations(Loader):
 
     def __contains__(self, task: Task) -> bool:
         return task.generation <= max(self._recorded.get(task.id, -1), self._told.get(task.id, -1))
+
+    def should_stop(self, task: Task) -> bool:
+        """Return whether a task is cancelled, or its flow. The replay of a step runs without its flow."""
+        return task in self or (not task.generation and flow_of(task) in self._recorded)
 
     async def _load(self) -> None:
         self._recorded = await self._coord.cancelled()

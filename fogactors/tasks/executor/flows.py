@@ -52,14 +52,17 @@ class FlowSteps:
             return task
         parameter = definition.parameters.get(task.parameter)
         try:
+            args = from_json(task.args, dict[str, Raw])
             if parameter is not None and (item := paged_type(parameter.type)) is not None:
                 current_results.set(partial(self._read_patiently, flow_id, task.after, item))
                 value = b"{}"
+            elif task.parameter in args:  # it is a replay, or has waited here for a permit
+                return task
             elif self._store.is_unavailable:
                 raise CoordUnavailable
             else:
                 value = await read_value(partial(self._flows.results, flow_id), task.after)
-            return replace(task, args=Raw(to_json(from_json(task.args, dict[str, Raw]) | {task.parameter: Raw(value)})))
+            return replace(task, args=Raw(to_json(args | {task.parameter: Raw(value)})))
         except CoordError as error:
             return NotRun(f"the result before it cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:

@@ -60,6 +60,9 @@ RECHECK_CRASHES_S: Final = 1.0
 PUBLISH_AGAIN_S: Final = 0.1
 """The wait before the second try to publish; it doubles with each further one."""
 
+STEP_ARGS_BYTES: Final = 128 * 1024
+"""The largest arguments that are copied into the dead letter of a flow's step. A gather may exceed any message."""
+
 T = TypeVar("T")
 
 
@@ -290,6 +293,9 @@ class Settler:
         letter = of_task(
             held.task, held.delivery, outcome.reason, outcome.error, attempts=_attempts(held), at=self._now()
         )
+        if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
+            # The letter of a step outlasts its flow, so a replay needs the result before it among the arguments.
+            letter.body = amend(letter.body, {"args": held.task.args}, letter.content_type)
         await self._dead_letter(letter)
         result = result_of(letter)
         if result is not None:

@@ -95,16 +95,17 @@ class Advancer:
     async def _publish_all(self, flow_id: str, steps: Sequence[ReadyStep]) -> None:
         now, published, errors = self.now(), list[int](), dict[int, FogError]()
 
-        async def publish(step: ReadyStep) -> None:
+        async def publish(position: int, step: ReadyStep) -> None:
             try:
-                await self._publish(_task_of(step, now))
+                # Each step gets a time of its own, because tasks wait for a limit in the order of their creation.
+                await self._publish(_task_of(step, now + timedelta(microseconds=position)))
                 published.append(step.number)
             except (BusError, WireError) as error:
                 errors[step.number] = error
 
         async with anyio.create_task_group() as group:
-            for step in steps:
-                group.start_soon(publish, step)
+            for position, step in enumerate(steps):
+                group.start_soon(publish, position, step)
         if published:
             await self.coord.flows.confirm(flow_id, published)
         for number, error in errors.items():
@@ -141,12 +142,13 @@ class Advancer:
         is_new = await self.coord.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
-            self.history.add(flow, None, result.state, result.finished, flow.created, result.value, result.error)
+            # Only the last step's record has the value, because the console hides values by the name of their task.
+            self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
         await flows.close(flow_id, self.result_ttl_s)
 
 
 def as_task(head: FlowHead) -> Task:
-    """Return a flow as the history shows it."""
+    """Return a flow as the history and a trace show it."""
     return Task(**asdict(head))
 
 
@@ -160,6 +162,7 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
         created=head.created,
         finished=now,
         correlation_id=head.correlation_id,
+        traceparent=head.traceparent,
     )
 
 

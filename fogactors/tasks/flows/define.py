@@ -6,7 +6,7 @@ The two shapes are Celery's chain and chord; `errors="return"` is `return_except
 from __future__ import annotations
 
 import itertools
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
 
 from fogactors.coord.flows import END, START, Node
@@ -75,8 +75,8 @@ class _Gather(Flow[R]):
             raise FlowDefinitionError(_EMPTY)
         super().__init__("gather", first[0])
         self.returns_errors = returns_errors
-        self.known = first if rest is members else members
-        self._rest = rest if rest is members else None
+        # Any other iterable may hide a generator, as a progress bar does.
+        self.known, self._rest = (members, None) if isinstance(members, Sequence) else (first, rest)
         self._is_read = False
 
     def read(self) -> Iterable[object]:

@@ -50,13 +50,16 @@ class Submission(Generic[R]):
         self, flow: Flow[R], unique: str, draft: Callable[[TaskDef[..., Any], Raw, str], Task], advancer: Advancer
     ) -> None:
         id_ = unique + FLOW
-        self._head = FlowHead(
+        head = FlowHead(
             id=id_,
             name=flow.name,
             created=advancer.now(),
             correlation_id=correlation_id() or id_,
             causation_id=causation_id(),
         )
+        # One span for all steps: outside of any trace, a span for each would begin as many traces.
+        with sending(whole := as_task(head), flow.name):
+            self._head = replace(head, traceparent=whole.traceparent)
         self._flow = flow
         self._plan = Plan(flow)
         self._draft = draft
@@ -117,8 +120,8 @@ class Submission(Generic[R]):
         task = self._draft(call.task, call.args, f"{self._head.id}.{node.number}")
         task.correlation_id, task.causation_id = self._head.correlation_id, self._head.id
         task.after, task.parameter = node.after or None, parameter
-        with sending(task, task.origin or ""):
-            body = encode(task)
+        task.traceparent = self._head.traceparent
+        body = encode(task)
         if len(body) > MAX_STEP_BYTES:
             raise MessageTooLarge(
                 f"step {task.name} has {len(body)} bytes, more than {MAX_STEP_BYTES}; submit a reference to the data"
