@@ -28,7 +28,7 @@ from fogactors.coord.letters import ParkedLetter
 from fogactors.errors import CoordError, FogError, WireError, leaves
 from fogactors.messages import ClusterChange, Command, Reason, Text
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
-from fogactors.tasks.commands import CommandClient
+from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.inspection import Inspection, Signature
 from fogactors.tasks.tracker import Tracker
@@ -188,10 +188,10 @@ class Monitor:
                             self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
             await anyio.sleep(WATCHED_S)
 
-    async def _ask(self, command: Command, answer: Any) -> list[tuple[str, str, Any]]:
+    async def _ask(self, command: Command, answer: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
         """Return the node, role and answer of each executor, without answers that cannot be read."""
         found: list[tuple[str, str, Any]] = []
-        for reply in await self.commands.ask(command):
+        for reply in await self.commands.ask(command, enough=enough):
             with suppress(*BAD_VALUE):
                 found.append((reply.node, reply.role, msgspec.json.decode(reply.data or b"", type=answer)))
         return found
@@ -244,7 +244,8 @@ class Monitor:
         """Return the tasks that running executors know, by `service/name`. Raises `BusError`."""
         until, known = self._signatures
         if not known or anyio.current_time() >= until:
-            answers = await self._ask("describe", list[Signature])
+            expected = sum(role.startswith("tier-executor") for _, role, _ in self.executors)
+            answers = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
             known = {f"{each.service}/{each.name}": each for _, _, answer in answers for each in answer}
             self._signatures = anyio.current_time() + UNWATCHED_S, known
         return known
