@@ -105,12 +105,14 @@ class HistoryWriter:
         error: ErrorInfo | None = None,
     ) -> None:
         """Note that a task has entered a state. `Record` describes the arguments."""
+        # Not `bytes(...)[:JSON_BYTES]`, which takes twice as long.
+        args, result = b"" + task.args, b"" if value is None else b"" + value
         self._records.append(
             Record(
                 task.id,
                 task.name,
                 queue,
-                (b"" + task.args)[:JSON_BYTES],  # twice as fast as `bytes(...)`
+                args if len(args) <= JSON_BYTES else args[:JSON_BYTES],
                 task.generation,
                 task.attempt,
                 task.created,
@@ -121,7 +123,7 @@ class HistoryWriter:
                 state,
                 at,
                 started,
-                b"" if value is None else (b"" + value)[:JSON_BYTES],
+                result if len(result) <= JSON_BYTES else result[:JSON_BYTES],
                 error,
             )
         )

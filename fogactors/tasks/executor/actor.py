@@ -66,7 +66,7 @@ from fogactors.tasks.routes import TierRoutes
 from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_far
-from fogactors.tasks.tracing import handling
+from fogactors.tasks.tracing import NO_SPAN, Span, handling
 
 KILL_S = 3.0
 """Seconds that cancelled work may take to end: a process to be reaped, a channel to be closed."""
@@ -407,10 +407,9 @@ class TierExecutor(Actor[Any]):
         memory_mb = min(task.memory_mb or self._tier.memory_mb, config.memory_mb)
         on_abandoned = partial(self._on_abandoned, held, place)
         try:
-            with handling(task, held.delivery.queue) as record_error:
-                outcome = await self._attempt.run(job, task, held.definition, on_abandoned, memory_mb=memory_mb)
-                if not isinstance(outcome, (Succeeded, Cancelled)) and held.stopped is None:
-                    record_error(error_of(outcome))
+            span = handling(task, held.subscription.queue)
+            attempt = self._attempt.run(job, task, held.definition, on_abandoned, memory_mb=memory_mb)
+            outcome = await (attempt if span is NO_SPAN else _in_span(span, attempt, held))
         except asyncio.CancelledError:
             if held.stopped is None:  # the executor itself ends
                 raise
@@ -807,3 +806,12 @@ class TierExecutor(Actor[Any]):
         for held in self._queue.running:
             self._stop_attempt(held, NotRun("it did not finish within the drain"))
         await self._jobs.wait_idle(KILL_S)
+
+
+async def _in_span(span: Span, attempt: Awaitable[Outcome], held: Held) -> Outcome:
+    """Run an attempt in the span of its trace, and record its failure there."""
+    with span as record_error:
+        outcome = await attempt
+        if not isinstance(outcome, (Succeeded, Cancelled)) and held.stopped is None:
+            record_error(error_of(outcome))
+        return outcome
