@@ -56,7 +56,7 @@ async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
     return [
         Chart("Waiting in queues", "messages", times, waiting),
         Chart("Throughput", "tasks a second", times, {"succeeded": rates("succeeded")}),
-        Chart("Failures", f"attempts in {step_s} s", times, {"failed": counts("failed"), "retried": counts("retried")}),
+        Chart("Failures", f"attempts in {step_s} s", times, {"retried": counts("retried"), "failed": counts("failed")}),
         Chart("Wait of ended tasks", "seconds", times, {"mean": values("wait_s"), "longest": values("max_wait_s")}),
         Chart("Run time", "seconds", times, {"mean": values("run_s"), "longest": values("max_run_s")}),
         Chart("Tiers", "attempts a second", times, by_tier),
