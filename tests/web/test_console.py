@@ -206,6 +206,7 @@ async def test_the_history_survives_a_kill(tmp_path):
             await visitor.sees("/tasks?q=kept", "succeeded 1")
             async with visitor.stream("GET", "/", headers={"accept": "text/event-stream"}):
                 assert (await own.process.stop()).code == 0
+        assert [line for line in own.process.log if line["level"] != "info"] == []
     finally:
         own.fog.clean_up()
 

@@ -274,7 +274,7 @@ class Index:
     async def attempts(self, id_: str) -> list[Row]:
         """Return the last record of each run of a task, oldest first."""
         rows = await self._rows("SELECT * FROM attempts WHERE id = ? ORDER BY at DESC LIMIT 400", id_)
-        return list({(row["worker"], row["started"] or row["at"]): row for row in reversed(rows)}.values())
+        return list({row["started"] or row["at"]: row for row in reversed(rows)}.values())
 
     async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
         """Return counts, waits and run times, for each `key` of `by` and each `time` of `step_s` seconds."""

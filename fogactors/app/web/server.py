@@ -27,6 +27,7 @@ from fogactors.errors import BusError, ConfigError
 from fogactors.roles import CONSOLE
 from fogactors.roles.base import controlled, with_link
 
+TREE: Final = "web"
 CLOSE_S: Final = 2
 """Seconds that requests get to finish at a stop."""
 CONNECT_S: Final = 3.0
@@ -49,7 +50,7 @@ class LinkStarter(Actor[Any]):
         while not self.ctx.stop_requested:
             with suppress(BusError):  # the pages say why
                 await self._bus.open(timeout=CONNECT_S)
-                await self.ctx.system.ref("web").ask(StartChild(self._link), timeout=self._link.start_s)
+                await self.ctx.system.ref(TREE).ask(StartChild(self._link), timeout=self._link.start_s)
                 return
             with anyio.move_on_after(CONNECT_S):
                 await self.ctx.wait_stop()
@@ -106,7 +107,7 @@ class WebConsole(Actor[Any]):
 
 @asynccontextmanager
 async def serving_console(program: Program, settings: Settings, *, is_guest: bool) -> AsyncGenerator[str]:
-    """Add the console to a program, which stops it. Yields its URL.
+    """Run the console in a program. Yields its URL.
 
     Args:
         settings: name the broker and the store as another process would reach them.
@@ -126,11 +127,13 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         )
         link = (with_link if is_guest else controlled)(context, CONSOLE, bus)
         starter = ChildSpec(id="starter", factory=lambda: LinkStarter(bus, link), restart="transient")
-        await program.system.start(
-            SupervisorSpec(id="web", exceeded="pause", backoff=context.backoff, children=(starter, web))
+        tree = await program.system.start(
+            SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
+        await tree.ask(StartChild(starter))  # only now, because it asks its supervisor at once
         host = f"[{config.host}]" if ":" in config.host else config.host
         yield config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
+        await program.system.stop(tree)  # before `fogactors up` closes the port that it asks
 
 
 def _check(settings: Settings) -> None:
