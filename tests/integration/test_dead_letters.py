@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import msgspec
@@ -104,7 +104,8 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
             assert poison.says in found.error.message, name
             assert (found.body, found.content_type) == (body if poison.kept else b"", poison.content_type), name
             assert found.worker.endswith("/light")
-            assert began < found.last < datetime.now(UTC)
+            slack = timedelta(seconds=1)  # the time is the store's, measured over a connection
+            assert began - slack < found.last < datetime.now(UTC) + slack
             if poison.is_task:
                 result = await submitter.handle(id_).outcome(10)  # recorded after the letter is sent
                 assert (result.state, result.error.type, result.attempts) == ("failed", poison.error, found.attempts)

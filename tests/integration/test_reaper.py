@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -218,7 +218,8 @@ async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_fir
             assert (entry.reason, entry.state, entry.queue, entry.attempts) == ("malformed", "parked", queue, 0)
             assert entry.error.startswith("WireError: ")
             assert entry.worker.endswith(worker)
-            assert began <= entry.first <= entry.last <= datetime.now(UTC)
+            error = timedelta(seconds=1)  # the executor's time is the store's, measured over a connection
+            assert began - error <= entry.first <= entry.last <= datetime.now(UTC) + error
             assert (entry.correlation_id, entry.size) == ("order-7", 9)
         assert len(executor.logged("TaskDeadLettered")) == 1
         letters = [each for each in await in_stream(bus) if isinstance(each, DeadLetter) and each.id in places]
