@@ -74,14 +74,15 @@ class ClockSkewed(Struct, frozen=True, kw_only=True):
     level = "warning"
 
 
-class _BeatThread(threading.Thread):
+class _Heartbeat:
     """Writes heartbeats and watches the event loop from outside. It reads what the loop writes and never waits for it.
 
     `emit` passes an event to the loop.
     """
 
     def __init__(self, context: RoleContext, loop: asyncio.AbstractEventLoop, emit: Callable[[object], None]) -> None:
-        super().__init__(name="fogactors heartbeat", daemon=True)
+        # Not a subclass: new Python versions add private attributes to Thread, such as `_context` in 3.14.
+        self.thread = threading.Thread(target=self._run, name="fogactors heartbeat", daemon=True)
         self.loads: list[Load] = []
         self.turned = time.monotonic()
         self.ended = threading.Event()
@@ -98,7 +99,7 @@ class _BeatThread(threading.Thread):
         self._away = False
         self._skewed = False
 
-    def run(self) -> None:
+    def _run(self) -> None:
         try:
             self._beat_until_ended()
             if self.is_leaving and self._written is not None:
@@ -178,7 +179,7 @@ class HeartbeatActor(Actor[Any]):
 
     def __init__(self, context: RoleContext) -> None:
         self._context = context
-        self._thread: _BeatThread
+        self._heartbeat: _Heartbeat
 
     async def on_start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -187,34 +188,34 @@ class HeartbeatActor(Actor[Any]):
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self.ctx.emit, event)
 
-        self._thread = _BeatThread(self._context, loop, emit)
-        self._thread.start()
+        self._heartbeat = _Heartbeat(self._context, loop, emit)
+        self._heartbeat.thread.start()
 
     async def run(self) -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ask_executors)
-            while self._thread.is_alive() and not self.ctx.stop_requested:
-                self._thread.turned = time.monotonic()
+            while self._heartbeat.thread.is_alive() and not self.ctx.stop_requested:
+                self._heartbeat.turned = time.monotonic()
                 with anyio.move_on_after(TURN_S):
                     await self.ctx.wait_stop()
             tasks.cancel_scope.cancel()
         if self.ctx.stop_requested:
             raise StopRequested
-        raise ActorError(f"the heartbeat's thread ended: {self._thread.error!r}") from self._thread.error
+        raise ActorError(f"the heartbeat's thread ended: {self._heartbeat.error!r}") from self._heartbeat.error
 
     async def _ask_executors(self) -> None:
         while self._context.executors:
-            self._thread.loads = await loads_of(self.ctx.system, self._context.executors)
+            self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
             # Executors start later than this actor: ask often until they answer, because the heartbeats wait for it.
-            await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._thread.loads else TURN_S)
+            await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TURN_S)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # After a crash the last heartbeat stays until it expires, so that others can see the crash.
-        self._thread.is_leaving = self.ctx.stop_requested
-        self._thread.ended.set()
+        self._heartbeat.is_leaving = self.ctx.stop_requested
+        self._heartbeat.ended.set()
         # The thread may be blocked by a write to a store that is unavailable. It is a daemon and ends with the process.
         with anyio.move_on_after(1.0, shield=True):
-            await anyio.to_thread.run_sync(self._thread.join, 1.0, abandon_on_cancel=True)
+            await anyio.to_thread.run_sync(self._heartbeat.thread.join, 1.0, abandon_on_cancel=True)
 
 
 def tree(context: RoleContext) -> SupervisorSpec:
