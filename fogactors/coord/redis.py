@@ -443,6 +443,7 @@ class _BeatWriter:
 def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
     return {
         "client_name": name,
+        "driver_info": None,  # The ACL cannot allow CLIENT SETINFO, because Redis 7.0 rejects unknown commands there.
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": ANSWER_TIMEOUT_S,
         "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),

@@ -59,8 +59,8 @@ AccessRole = Literal[
     "redis-admin",
 ]
 """The roles of `fogactors run` (the first four), and those of other clients. `submitter` to `rpc-server` are for
-applications, `operator` for people who watch and control the system. `admin` may do everything, `redis-admin`
-everything in Redis."""
+applications, `operator` for people who watch and control the system. `admin` administers the broker and Redis,
+`redis-admin` only Redis."""
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
 TAG: Final = "fogactors"
@@ -84,9 +84,7 @@ class Grant:
         everything: whether it has all permissions in the virtual host.
         on_broker: whether it is a user of the broker.
         broker_tags: for the management API.
-        keys: patterns of keys in Redis. The prefix `%R~` allows only reading, `%W~` only writing.
-        channels: patterns of channels in Redis.
-        redis_admin: whether it may use administrative commands, such as to save and to list clients.
+        redis: its ACL selectors in Redis. Each allows a list of commands on some keys or channels.
     """
 
     write: tuple[str, ...] = ()
@@ -98,39 +96,64 @@ class Grant:
     everything: bool = False
     on_broker: bool = True
     broker_tags: tuple[str, ...] = ()
-    keys: tuple[str, ...] = ()
-    channels: tuple[str, ...] = ()
-    redis_admin: bool = False
+    redis: tuple[str, ...] = ()
 
 
 _RETRY: Final = tuple(retry_exchange(step) for step in RETRY_STEPS_S)
-_BEATS: Final = ("fog:beat:*", "fog:beats")
-_ENDS: Final = ("fog:result:*", "fog:attempt:*", "fog:flow:*")
-_LETTERS: Final = ("fog:dlq:*",)
-_SCHEDULES: Final = "fog:schedule:*"
-_LIMITS: Final = "fog:limit:*"
-_HISTORY: Final = ("%W~fog:history:log", "fog:history:index:*", "%R~fog:history:limits")
-_DONE: Final = ("fog:done:*",)
-_CLUSTER_EVENTS: Final = "fog:cluster:events"
 _ALL: Final = ".*"
 
-COMMANDS: Final = (
-    # Without SCAN and similar commands, because they return all keys, whatever the key patterns are. Scripts may be
-    # loaded but not flushed, because others use them.
-    "+@connection +@read +@write +@pubsub +@transaction +eval +evalsha +script|load +time "
-    "-@dangerous -scan -randomkey -dbsize -pubsub"
+# Redis selectors name commands, never categories: `@write` includes commands that return data, such as XCLAIM, and
+# categories grow with each release. Redis also checks each command that a script calls.
+_CONNECT: Final = "+ping +select +time +client|setname"
+_SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
+_BEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
+_RECORD: Final = (
+    # Recording a result also advances its flow and appends to the history.
+    "~fog:result:* +get +pttl +set",
+    _SCRIPTS,
+    "&fog:done:* +publish",
+    "~fog:attempt:* +pexpire",
+    "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +pexpire +zadd +zrem",
+    # This excludes `fog:flow:due`, which would reveal the IDs of all flows.
+    "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
+    "%W~fog:history:log +xadd +xtrim",
+    "~fog:history:index:* +hget +lindex +hdel +hincrby +hset +lpop +rpush",
+    "~fog:history:limits +hmget",
 )
-ADMIN_COMMANDS: Final = (
-    # FLUSHDB, FLUSHALL and CONFIG are off for everybody, as in the old scheduler.
-    "+@all -@dangerous +info +keys +save +bgsave +bgrewriteaof +lastsave +role +client +slowlog +latency +memory|usage"
+_READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
+_CANCEL: Final = "~fog:cancelled +type +zrange +del +zadd +zrem"
+_EXECUTE: Final = (
+    *_RECORD,
+    "~fog:result:* +type",
+    "~fog:attempt:* +get +scard +sismember +type +del +sadd +set +srem",
+    "~fog:steps:* +hget +hsetnx +pexpire",
+    "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
+    "~fog:limit:* +hset +pexpire +zadd +zrem +zremrangebyrank +zremrangebyscore",
+    "&fog:limit:* +publish +subscribe",
+    "~fog:paused +smembers",
+    _READ_CANCELLED,
+    *_BEATS,
+)
+_AWAIT_RESULTS: Final = "&fog:done:* +subscribe"
+_CLAIM: Final = "~fog:once:* +get +type +set"
+_GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
+_MANAGE_DEAD_LETTERS: Final = (_GET_DEAD_LETTER, "~fog:dlq:* +get +hmget +zrange +del +hdel +hset +zadd +zrem")
+_SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem"
+_ADMINISTER: Final = (
+    # The commands of all other roles, and those for inspection and backups. No role has FLUSHALL, CONFIG or ACL.
+    "~* +del +exists +keys +memory|usage +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
+    "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +lindex +llen +lpop +lrange +rpush",
+    "~* +sadd +scard +sismember +smembers +srem +xadd +xlen +xrange +xtrim",
+    "~* +zadd +zcard +zcount +zpopmin +zrange +zrank +zrem +zremrangebyrank +zremrangebyscore +zscan +zscore",
+    "~* &* +evalsha +script|kill +script|load +multi +exec +publish +subscribe",
+    "+bgrewriteaof +bgsave +lastsave +save +client|kill +client|list +dbsize +info +latency|latest +role +slowlog|get",
 )
 
 _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL),
     read=(REPLIES,),
     control=True,
-    keys=(*_ENDS, "fog:cancelled", "fog:once:*", *_LETTERS, *_HISTORY),
-    channels=_DONE,
+    redis=(*_RECORD, _AWAIT_RESULTS, _CANCEL, _CLAIM, _GET_DEAD_LETTER),
 )
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
@@ -139,33 +162,42 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL),
         tasks=True,
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled", "fog:steps:*", _LIMITS, *_HISTORY, "%R~fog:paused"),
-        channels=(*_DONE, _LIMITS),
+        redis=_EXECUTE,
     ),
     "dlq-reaper": Grant(
         write=(RESULTS, REPLIES, METRICS, PARKED, DLX, TASKS, TASK_QUEUES, *_RETRY),
         read=(CONTROL, DLQ, PARKED, RESULTS_PENDING),
         control=True,
-        keys=(*_BEATS, *_ENDS, *_LETTERS, *_HISTORY, "%W~fog:history:limits"),
-        channels=_DONE,
+        redis=(
+            *_RECORD,
+            *_BEATS,
+            *_MANAGE_DEAD_LETTERS,
+            "~fog:dlq:* +hexists +set",
+            "~fog:flow:due +zrange",
+            "~fog:history:limits +hset",
+        ),
     ),
     "metrics-sink": Grant(
         write=(REPLIES,),
         read=(CONTROL, "metrics.node"),
         control=True,
-        keys=_BEATS,
+        redis=_BEATS,
     ),
     "node-sentinel": Grant(
         write=(CLUSTER, METRICS, REPLIES),
         read=(CONTROL,),
         control=True,
-        keys=(
-            *(*_BEATS, "rabbitmq:cluster:*", "rabbitmq:node:*"),
-            *("fog:cluster:*", "fog:fence:*", "fog:incarnation:*"),
+        redis=(
+            *_BEATS,
+            _SCRIPTS,
+            "~rabbitmq:cluster:master ~fog:cluster:* +get +del +pexpire +set",
+            "~fog:fence:* +get +incr",
+            "~rabbitmq:cluster:members ~fog:incarnation:* +smembers +sadd +srem",
+            "~rabbitmq:node:* +exists +set",
+            "&fog:cluster:events +publish",
         ),
-        channels=(_CLUSTER_EVENTS,),
     ),
-    "heartbeat": Grant(keys=_BEATS),
+    "heartbeat": Grant(redis=_BEATS),
     "submitter": _SUBMITTER,
     # It creates no queues, because a user may read those that it creates.
     "task-submitter": Grant(
@@ -173,8 +205,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         sees=(WORK_PREFIX,),
         control=True,
-        keys=(*_SUBMITTER.keys, _SCHEDULES),
-        channels=_SUBMITTER.channels,
+        redis=(*_SUBMITTER.redis, _SCHEDULES),
     ),
     # It publishes the runs of schedules, and cancels those that are replaced.
     "task-worker": Grant(
@@ -182,12 +213,11 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
         makes=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
-        keys=(*_BEATS, *_ENDS, "fog:cancelled", _SCHEDULES, "fog:steps:*", _LIMITS, *_HISTORY, "%R~fog:paused"),
-        channels=(*_DONE, _LIMITS),
+        redis=(*_EXECUTE, _AWAIT_RESULTS, _CANCEL, _SCHEDULES),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
-        write=(DLX, *_RETRY), read=(EVENTS,), makes=(EVENTS_PREFIX, LIVE_PREFIX), keys=("fog:once:*",)
+        write=(DLX, *_RETRY), read=(EVENTS,), makes=(EVENTS_PREFIX, LIVE_PREFIX), redis=(_SCRIPTS, _CLAIM)
     ),
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), sees=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), makes=(RPC_PREFIX,)),
@@ -196,11 +226,20 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(_ALL,),
         control=True,
         broker_tags=("monitoring",),
-        keys=(*_SUBMITTER.keys, *_BEATS, _SCHEDULES, "fog:paused", "%R~rabbitmq:*", "%R~fog:*"),
-        channels=(*_DONE, _CLUSTER_EVENTS),
+        redis=(
+            *_SUBMITTER.redis,
+            *_BEATS,
+            *_MANAGE_DEAD_LETTERS,
+            _READ_CANCELLED,
+            _SCHEDULES,
+            "~fog:paused +smembers +sadd +srem",
+            "~fog:history:log +xrange",
+            "~rabbitmq:cluster:master ~fog:cluster:* +get",
+            "&fog:cluster:events +subscribe",
+        ),
     ),
-    "admin": Grant(everything=True, broker_tags=("administrator",), keys=("*",), channels=("*",), redis_admin=True),
-    "redis-admin": Grant(on_broker=False, keys=("*",), channels=("*",), redis_admin=True),
+    "admin": Grant(everything=True, broker_tags=("administrator",), redis=_ADMINISTER),
+    "redis-admin": Grant(on_broker=False, redis=_ADMINISTER),
 }
 
 
@@ -409,17 +448,8 @@ def _broker_hash(user: User) -> str:
 
 def redis_rules(user: User) -> str:
     """Return the rules of a user for Redis' ACL, without its name."""
-    keys = dict.fromkeys(key for grant in user.grants for key in grant.keys)
-    channels = dict.fromkeys(channel for grant in user.grants for channel in grant.channels)
-    commands = ADMIN_COMMANDS if any(grant.redis_admin for grant in user.grants) else COMMANDS
-    return " ".join(
-        (
-            f"on #{user.sha256} resetkeys resetchannels",
-            *(key if key.startswith("%") else f"~{key}" for key in keys),
-            *(f"&{channel}" for channel in channels),
-            f"-@all {commands}",
-        )
-    )
+    selectors = dict.fromkeys(f"({selector})" for grant in user.grants for selector in grant.redis)
+    return " ".join((f"on #{user.sha256} clearselectors resetkeys resetchannels nocommands", _CONNECT, *selectors))
 
 
 def redis_acl(users: Iterable[User]) -> str:

@@ -51,7 +51,7 @@ def test_show_as_json(fog):
     assert users["worker2"]["password"] is False
     assert users["admin"]["tags"] == ["administrator"]
     assert users["redis"]["read"] is None
-    assert "~fog:result:*" in users["worker1"]["redis"].split()
+    assert "(~fog:result:*" in users["worker1"]["redis"].split()
     hashed = hashlib.sha256(PASSWORD.encode()).hexdigest()
     assert PASSWORD not in out
     assert hashed not in out

@@ -3,6 +3,8 @@
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager
+from secrets import token_urlsafe
+from urllib.parse import urlsplit
 
 import anyio
 import anyio.to_thread
@@ -18,6 +20,8 @@ from fogactors.messaging.embedded import embedded_broker
 from fogactors.messaging.session import Session
 from fogactors.messaging.store_client import ServedCoord
 from fogactors.messaging.store_server import serving_store
+from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
+from tests.coord.walled import AclRedis
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 
 
@@ -43,20 +47,35 @@ class MemoryHarness:
 
 
 class RedisHarness:
-    """Clients of a real Redis, which is emptied before each test."""
+    """Clients of a real Redis, which is emptied before each test.
+
+    They log in with the roles that are not administrators, so a test fails if the ACL lacks a command of a script.
+    """
 
     def __init__(self) -> None:
         self.url = os.environ.get("FOGACTORS_TEST_REDIS_URL", "")
         if not self.url:
             skip_or_fail(ServiceUnavailable("FOGACTORS_TEST_REDIS_URL names no Redis"))
         self._flush()
+        roles = tuple(role for role in ACCESS_ROLES if "admin" not in role)
+        self._user = User(f"contract-{os.getpid()}", roles, password=token_urlsafe())
+        # Tests also name leases, groups and channels outside `fog:` and `rabbitmq:`.
+        extra = ("(~[^fr]* &[^f]* +@all)", "(~* +evalsha)")
+        with redis.Redis.from_url(self.url) as client:
+            client.execute_command("ACL SETUSER", self._user.name, *redis_rules(self._user).split(), *extra)
+
+    def close(self) -> None:
+        with redis.Redis.from_url(self.url) as client:
+            client.acl_deluser(self._user.name)
 
     def _flush(self) -> None:
         with redis.Redis.from_url(self.url) as client:
             client.flushdb()
 
     def client(self) -> Coord:
-        return RedisCoord(self.url)
+        url = urlsplit(self.url)
+        netloc = f"{self._user.name}:{self._user.password}@{url.netloc.rpartition('@')[2]}"
+        return RedisCoord(url._replace(netloc=netloc).geturl())
 
     async def advance(self, seconds: float) -> None:
         await anyio.sleep(seconds)
@@ -101,7 +120,7 @@ HARNESSES = {"memory": MemoryHarness, "served": ServedHarness, "redis": RedisHar
 def harness(request):
     made = HARNESSES[request.param]()
     yield made
-    if isinstance(made, ServedHarness):
+    if isinstance(made, ServedHarness | RedisHarness):
         made.close()
 
 
@@ -136,3 +155,14 @@ def server() -> Iterator[RedisServer]:
         skip_or_fail(error)
     yield redis
     anyio.run(redis.stop, 0)
+
+
+@pytest.fixture(scope="module")
+def walled() -> Iterator[AclRedis]:
+    server = AclRedis({role: User(role, (role,), (), token_urlsafe(12)) for role in ACCESS_ROLES})
+    try:
+        anyio.run(server.start)
+    except ServiceUnavailable as error:
+        skip_or_fail(error)
+    yield server
+    anyio.run(server.stop, 0)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from secrets import token_urlsafe
 
 import anyio
 import anyio.to_thread
 import pytest
 import redis.asyncio
-from redis.exceptions import NoPermissionError
 
 from fogactors.coord import (
     CLUSTER_MASTER,
@@ -23,14 +21,14 @@ from fogactors.coord import (
 )
 from fogactors.coord.limits import Permit
 from fogactors.coord.redis import RedisCoord
-from fogactors.errors import CoordRefused, LeaseLost
+from fogactors.errors import CoordRefused
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
 from fogactors.roles.sentinel.incarnation import incarnation_key
-from fogactors.wire.access import ACCESS_ROLES, User
+from fogactors.wire.access import ACCESS_ROLES
+from tests.coord import test_contract_flows as flows
 from tests.coord.beats import write_beat, write_broker_beat
 from tests.coord.far import client
 from tests.coord.walled import AclRedis
-from tests.services import ServiceUnavailable, skip_or_fail
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -46,33 +44,37 @@ EVENTS = "fog:cluster:events"
 INCARNATION = incarnation_key(NODE)
 
 BEATS = {"beat", "beats", "check_writable"}
-ENDS = {"record", "result", "cancel", "begin", "release_start", "notify_done", "listen_done"}
-LETTERS = {"position", "apply", "mark", "get", "scan", "sweep"}
-RUNS = {"acquire_permit", "renew_permit", "release_permit", "listen_limits", "put_step"}
-NOTICES = {"notify_events", "listen_events"}
-SUBMITS = ENDS | LETTERS | {"cancelled", "claim", "confirm"}
-LOOKS = {"cluster_members", "holder", "holder_stopping", "incarnation"}
+ENDS = {"record", "result", "notify_done", "flow"}
+LETTERS = {"position", "mark", "get", "scan"}
+REAPS = LETTERS | {"apply", "sweep", "due_flows"}
+RUNS = ENDS | {
+    *("begin", "release_start", "cancelled", "paused", "put_step"),
+    *("acquire_permit", "renew_permit", "release_permit", "listen_limits"),
+}
+SUBMITS = ENDS | {"cancel", "listen_done", "get", "claim", "confirm"}
+LOOKS = {"holder", "holder_stopping"}
+OPERATES = SUBMITS | LETTERS | LOOKS | {"cancelled", "paused", "pause", "listen_events"}
 CLUSTER = LOOKS | {
-    *("acquire", "acquire_stopping", "renew", "release", "cluster_join", "expire_members"),
-    *("broker_beat", "incarnation_join", "incarnation_leave"),
+    *("acquire", "acquire_stopping", "renew", "release", "cluster_join", "cluster_members", "expire_members"),
+    *("broker_beat", "incarnation", "incarnation_join", "incarnation_leave", "notify_events"),
 }
 
 MAY = {
-    "tier-executor": BEATS | ENDS | RUNS | {"cancelled"},
-    "dlq-reaper": BEATS | (ENDS - {"cancel"}) | LETTERS,
+    "tier-executor": BEATS | RUNS,
+    "dlq-reaper": BEATS | ENDS | REAPS,
     "metrics-sink": BEATS,
-    "node-sentinel": BEATS | CLUSTER | NOTICES,
+    "node-sentinel": BEATS | CLUSTER,
     "heartbeat": BEATS,
     "submitter": SUBMITS,
     "task-submitter": SUBMITS,
-    "task-worker": BEATS | ENDS | RUNS | {"cancelled"},
+    "task-worker": BEATS | RUNS | {"cancel", "listen_done"},
     "event-publisher": set(),
     "event-subscriber": {"claim", "confirm"},
     "rpc-caller": set(),
     "rpc-server": set(),
-    "operator": SUBMITS | BEATS | LOOKS | NOTICES,
-    "admin": SUBMITS | RUNS | BEATS | CLUSTER | NOTICES,
-    "redis-admin": SUBMITS | RUNS | BEATS | CLUSTER | NOTICES,
+    "operator": BEATS | OPERATES,
+    "admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
+    "redis-admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
 }
 WORKERS, READERS = ("tier-executor", "task-worker"), ("operator", "admin", "redis-admin")
 for operation, roles in {
@@ -85,7 +87,7 @@ for operation, roles in {
 
 
 def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
-    lease = Lease(CLUSTER_MASTER, NODE, 99, 1.0)  # a lost one, which is as good for permissions
+    lease = Lease(CLUSTER_MASTER, NODE, 1, 600)
 
     async def listen(channel: str) -> None:
         async with coord.listen(channel):
@@ -95,11 +97,20 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
         async for _ in coord.letters.scan():
             pass
 
-    async def lost(call: Awaitable[object]) -> None:
-        with pytest.raises(LeaseLost):
-            await call
+    async def flow() -> None:
+        await coord.flows.add(flows.HEAD, flows.joined(), 60)
+        while numbers := await flows.take(coord):
+            await coord.flows.confirm(flows.ID, numbers)
+            await coord.record_new([flows.result(number) for number in numbers])
+        assert await flows.states(coord) == ["succeeded"] * 3
+        assert await coord.flows.state(flows.ID)
+        await coord.flows.close(flows.ID, 60)
 
     return {
+        "flow": flow,
+        "due_flows": lambda: coord.flows.due(1),
+        "paused": lambda: coord.members("fog:paused"),
+        "pause": lambda: coord.join("fog:paused", "work.shop"),
         "record": lambda: coord.record(RESULT),
         "result": lambda: coord.result("me-1"),
         "cancel": lambda: coord.cancel(CANCELLED),
@@ -126,11 +137,10 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
         "get": lambda: coord.letters.get("a"),
         "scan": scan,
         "swap_schedule": lambda: coord.schedules.swap("shop/report", "", None),
-        "sweep": lambda: coord.letters.sweep(AT),
-        "acquire": lambda: coord.acquire(CLUSTER_MASTER, NODE, 1),
+        "sweep": lambda: coord.letters.sweep(AT.replace(year=2027)),
+        "acquire": lambda: coord.acquire(CLUSTER_MASTER, NODE, 600),
         "acquire_stopping": lambda: coord.acquire(CLUSTER_STOPPING, NODE, 1),
-        "renew": lambda: lost(coord.renew(lease)),
-        "release": lambda: coord.release(lease),
+        "renew": lambda: coord.renew(lease),
         "holder": lambda: coord.holder(CLUSTER_MASTER),
         "holder_stopping": lambda: coord.holder(CLUSTER_STOPPING),
         "cluster_join": lambda: coord.join(CLUSTER_MEMBERS, NODE),
@@ -138,7 +148,8 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
         "incarnation": lambda: coord.members(INCARNATION),
         "incarnation_join": lambda: coord.join(INCARNATION, "1"),
         "incarnation_leave": lambda: coord.leave(INCARNATION, "1"),
-        "expire_members": lambda: lost(coord.expire_members(lease, 0)),
+        "expire_members": lambda: coord.expire_members(lease, 0),
+        "release": lambda: coord.release(lease),
         "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, coord, NODE, 1),
         "check_writable": coord.check_writable,
         "beat": lambda: anyio.to_thread.run_sync(write_beat, coord, BEAT, 1),
@@ -146,19 +157,13 @@ def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
     }
 
 
-@pytest.fixture(scope="module")
-def walled() -> Iterator[AclRedis]:
-    server = AclRedis({role: User(role, (role,), (), token_urlsafe(12)) for role in ACCESS_ROLES})
-    try:
-        anyio.run(server.start)
-    except ServiceUnavailable as error:
-        skip_or_fail(error)
-    yield server
-    anyio.run(server.stop, 0)
-
-
 @pytest.mark.parametrize("role", ACCESS_ROLES)
 async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRedis, role: str):
+    # Redis checks only the commands that a script reaches, so each role starts with the same data.
+    async with redis.asyncio.from_url(walled.url) as raw, client(walled.url) as admin:
+        await raw.delete("none", *await raw.keys())
+        await admin.acquire(CLUSTER_MASTER, NODE, 600)
+        await admin.cancel(CANCELLED)
     async with client(walled.url_of(role)) as coord:
         await coord.open()
         allowed: set[str] = set()
@@ -178,42 +183,16 @@ async def test_a_missing_name_or_a_wrong_password_is_refused(walled: AclRedis):
                 await coord.open()
 
 
-DANGEROUS = (
-    ("FLUSHALL",),
-    ("FLUSHDB",),
-    ("CONFIG", "GET", "*"),
-    ("CONFIG", "SET", "maxmemory", "1"),
-    ("ACL", "LIST"),
-    ("REPLICAOF", "NO", "ONE"),
-    ("MODULE", "LIST"),
-    ("SHUTDOWN", "NOSAVE"),
-    ("SCRIPT", "FLUSH"),
-)
-
-
-@pytest.mark.parametrize("role", ACCESS_ROLES)
-async def test_dangerous_commands_are_refused(walled: AclRedis, role: str):
-    async with redis.asyncio.from_url(walled.url_of(role)) as raw:
-        for words in DANGEROUS:
-            if words[0] != "SCRIPT" or not role.endswith("admin"):
-                with pytest.raises(NoPermissionError):
-                    await raw.execute_command(*words)
-        for words in (("KEYS", "*"), ("SCAN", "0"), ("INFO",), ("CLIENT", "LIST"), ("BGSAVE",)):
-            if not role.endswith("admin"):
-                with pytest.raises(NoPermissionError):
-                    await raw.execute_command(*words)
-
-
 async def test_the_redis_admin_may_save_and_list_clients(walled: AclRedis):
     async with redis.asyncio.from_url(walled.url_of("redis-admin")) as raw:
         assert (await raw.info("server"))["redis_version"]
         assert await raw.client_list()
         assert await raw.bgrewriteaof()
+        assert await raw.bgsave(schedule=True)
 
 
 async def test_scripts_cannot_use_the_keys_of_other_roles(walled: AclRedis):
     async with redis.asyncio.from_url(walled.url_of("tier-executor")) as raw:
         for key in ("rabbitmq:cluster:master", "fog:once:k", "fog:dlq:letters", "other"):
-            for words in (("SET", key, "x"), ("GET", key), ("EVAL", "return redis.call('GET', ARGV[1])", 0, key)):
-                with pytest.raises(redis.exceptions.ResponseError, match=r"[Pp]ermission|ACL"):
-                    await raw.execute_command(*words)
+            with pytest.raises(redis.exceptions.ResponseError, match="ACL failure"):
+                await raw.register_script("return redis.call('GET', ARGV[1])")(args=[key])

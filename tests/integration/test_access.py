@@ -21,7 +21,6 @@ import aiormq
 import anyio
 import httpx2
 import pytest
-import redis
 from pamqp.commands import Basic
 
 from fogactors import Service, chain, gather
@@ -528,68 +527,6 @@ async def test_the_broker_lets_a_role_do_what_the_page_says_and_nothing_else(
         await connection.close()
         services.api("DELETE", f"/users/{user.name}")
     assert allowed == {(at, name) for at, name in tried if any(fnmatchcase(name, each) for each in said[at])}
-
-
-REDIS_PAGE = PAGE.partition("\n## Redis\n")[2].partition("\n## ")[0]
-REDIS_ROWS = re.findall(r"^\| `([a-z-]+)` \|(.*)\|(.*)\|(.*)\|$", REDIS_PAGE, re.MULTILINE)
-"""A role, the keys that it reads and writes, those that it only reads, and its channels."""
-COMMAND_ROWS = re.findall(r"^\| (`[A-Z].*`) \| (.*) \|$", REDIS_PAGE, re.MULTILINE)
-REDIS_KEYS = [
-    *("fog:result:x", "fog:attempt:1:x", "fog:cancelled", "fog:once:x", "fog:dlq:letters", "fog:beat:n:r", "fog:beats"),
-    *("fog:cluster:stopping", "fog:fence:x", "fog:incarnation:x", "rabbitmq:cluster:master"),
-    *("rabbitmq:node:x:heartbeat", "rabbitmq:other", "fog:other", "fog:resultx", "fog", "mine"),
-]
-REDIS_CHANNELS = ["fog:done:x", "fog:donex", "fog:cluster:events", "__keyspace@0__:fog:beats", "mine"]
-
-
-def redis_lets(use: Callable[[], object]) -> bool:
-    """Return whether Redis lets a user do this, whatever comes of it."""
-    try:
-        use()
-    except redis.exceptions.NoPermissionError:
-        return False
-    except redis.exceptions.ResponseError as error:
-        return "command not allowed" not in str(error)  # DEBUG is off for all, before Redis looks at who asks
-    return True
-
-
-def subscribe(client: redis.Redis, channel: str) -> None:
-    with client.pubsub() as pubsub:
-        pubsub.subscribe(channel)
-        assert pubsub.get_message(timeout=10) is not None
-
-
-def redis_clients(walled: Walled) -> Iterator[tuple[AccessRole, redis.Redis]]:
-    """Log in once as each role."""
-    jobs = {role: job for job, (role, _) in JOBS.items()}
-    for role in ACCESS_ROLES:
-        url = walled.redis.url if role == "redis-admin" else walled.redis.url_of(jobs[role])
-        with redis.Redis.from_url(url) as client:
-            yield role, client
-
-
-async def test_redis_lets_a_role_do_what_the_page_says_and_nothing_else(walled: Walled):
-    said = {row[0]: [re.findall(r"`(.+?)`", cell) for cell in row[1:]] for row in REDIS_ROWS}
-    assert said.keys() == set(ACCESS_ROLES)
-    for role, client in redis_clients(walled):
-        written, only_read, channels = said[role]
-        uses = (
-            (client.get, REDIS_KEYS, written + only_read),
-            (client.delete, REDIS_KEYS, written),
-            (lambda channel, client=client: subscribe(client, channel), REDIS_CHANNELS, channels),
-            (lambda channel, client=client: client.publish(channel, "x"), REDIS_CHANNELS, channels),
-        )
-        for use, names, patterns in uses:
-            allowed = [name for name in names if redis_lets(lambda use=use, name=name: use(name))]
-            assert allowed == [name for name in names if any(fnmatchcase(name, each) for each in patterns)], role
-
-
-async def test_redis_keeps_dangerous_commands_from_those_whom_the_page_does_not_name(walled: Walled):
-    said = {command: who for commands, who in COMMAND_ROWS for command in re.findall(r"`(.+?)`", commands)}
-    assert "FLUSHALL" in said
-    for role, client in redis_clients(walled):
-        allowed = [each for each in said if redis_lets(lambda each=each, client=client: client.execute_command(each))]
-        assert allowed == [command for command, who in said.items() if f"`{role}`" in who], role
 
 
 @pytest.mark.versions

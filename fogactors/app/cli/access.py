@@ -57,5 +57,5 @@ def _row(user: User, tiers: list[str]) -> dict[str, Any]:
         "write": may and may.write,
         "read": may and may.read,
         "binds": may and may.binds,
-        "redis": redis_rules(user).partition(" resetchannels ")[2],
+        "redis": redis_rules(user).partition(" nocommands ")[2],
     }

@@ -1,0 +1,110 @@
+"""Send every command that Redis knows as each role, and compare the permitted ones with an allowlist.
+
+The allowlist is written by hand and must not be derived from `fogactors.wire.access`. Before adding a command, check
+what it returns: XCLAIM, GETDEL and ZPOPMIN are writes that reveal data.
+"""
+
+from contextlib import closing
+
+import pytest
+import redis
+from redis.exceptions import NoPermissionError, ResponseError
+
+from fogactors.wire.access import ACCESS_ROLES
+
+pytestmark = pytest.mark.services
+
+EXECUTORS = "tier-executor task-worker"
+SUBMITTERS = "submitter task-submitter operator"
+RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
+PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator"
+FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx pexpire zadd zrem zscore"
+
+# A key or channel of each family, then roles and their commands.
+ALLOWED = {
+    "fog:result:a": {RECORDERS: "get pttl set", EXECUTORS: "type"},
+    "fog:attempt:0:a": {RECORDERS: "pexpire", EXECUTORS: "del get sadd scard set sismember srem type"},
+    "fog:cancelled": {f"{SUBMITTERS} task-worker": "del type zadd zrange zrem", f"{EXECUTORS} operator": "type zscan"},
+    "fog:once:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
+    "fog:flow:a.flow": {RECORDERS: FLOW},
+    "fog:flow:a.flow:ready": {RECORDERS: f"{FLOW} unlink zcard zcount zpopmin zrange zremrangebyscore"},
+    "fog:flow:due": {RECORDERS: FLOW, "dlq-reaper": "zrange"},
+    "fog:steps:a": {EXECUTORS: "hget hsetnx pexpire"},
+    "fog:limit:state:a": {
+        EXECUTORS: "exists hmget hset pexpire publish subscribe "
+        "zadd zcard zrange zrank zrem zremrangebyrank zremrangebyscore zscore"
+    },
+    "fog:schedule:ids": {"task-submitter task-worker operator": "del hget hset zadd zrange zrem"},
+    "fog:dlq:letters": {
+        f"{SUBMITTERS} dlq-reaper": "hget type zscore",
+        "operator dlq-reaper": "del get hdel hmget hset zadd zrange zrem",
+        "dlq-reaper": "hexists set",
+    },
+    "fog:history:log": {RECORDERS: "xadd xtrim", "operator": "xrange"},
+    "fog:history:index:sizes": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush"},
+    "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
+    "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
+    "fog:beat:a:b": {PROCESSES: "del get mget set"},
+    "fog:beats": {PROCESSES: "sadd smembers srem"},
+    "fog:done:a": {RECORDERS: "publish", f"{SUBMITTERS} task-worker": "subscribe"},
+    "fog:cluster:stopping": {"node-sentinel": "del get pexpire set", "operator": "get"},
+    "fog:cluster:events": {"node-sentinel": "del get pexpire publish set", "operator": "get subscribe"},
+    "fog:fence:a": {"node-sentinel": "get incr"},
+    "fog:incarnation:a": {"node-sentinel": "sadd smembers srem"},
+    "rabbitmq:cluster:master": {"node-sentinel": "del get pexpire set", "operator": "get"},
+    "rabbitmq:cluster:members": {"node-sentinel": "sadd smembers srem"},
+    "rabbitmq:node:a:heartbeat": {"node-sentinel": "exists set"},
+    "fog:other": {},
+    "__keyspace@0__:fog:beats": {},
+    "other": {},
+}
+ALLOWED_EVERYWHERE = {
+    " ".join(ACCESS_ROLES): "client|setname ping select time",
+    PROCESSES: "exec multi",
+    f"{RECORDERS} node-sentinel event-subscriber": "evalsha script|load",
+    "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())
+    + " bgrewriteaof bgsave client|kill client|list dbsize evalsha exec hgetall hlen info keys lastsave latency|latest"
+    " llen lrange memory|usage multi role save scan script|kill script|load slowlog|get ttl xlen",
+}
+
+
+@pytest.fixture(scope="module")
+def arities(server) -> dict[str, int]:
+    """Return the minimum number of words of each command and subcommand that requires a login."""
+    with closing(redis.ConnectionPool.from_url(server.url, decode_responses=True)) as pool:
+        connection = pool.get_connection()
+        connection.send_command("COMMAND")
+        commands = [each for command in connection.read_response() for each in (command, *command[9])]
+    return {name: abs(arity) for name, arity, flags, *rest in commands if "no_auth" not in flags and not rest[-1]}
+
+
+def is_permitted(connection) -> bool:
+    """Read a reply. An error about the arguments means that the command has passed the ACL."""
+    try:
+        connection.read_response()
+    except NoPermissionError:
+        return False
+    except ResponseError as error:
+        # EXEC wraps the error, and DEBUG and MODULE are disabled by the server's configuration.
+        return "NOPERM" not in str(error) and "command not allowed" not in str(error)
+    return True
+
+
+@pytest.mark.parametrize("role", ACCESS_ROLES)
+def test_role_may_run_only_the_allowlisted_commands(walled, arities, role):
+    permitted = set()
+    with closing(redis.ConnectionPool.from_url(walled.url_of(role), protocol=2)) as pool:
+        connection = pool.get_connection()
+        for command, arity in arities.items():
+            requests = [(command.split("|") + [key] * arity)[:arity] for key in ALLOWED]
+            connection.send_packed_command(connection.pack_commands(requests))
+            if keys := [key for key in ALLOWED if is_permitted(connection)]:
+                permitted |= {(key, command) for key in keys}
+                connection.disconnect()  # Commands such as MULTI and SUBSCRIBE change the state of a connection.
+    assert permitted == {
+        (key, command)
+        for key, rules in ALLOWED.items()
+        for roles, commands in (*rules.items(), *ALLOWED_EVERYWHERE.items())
+        if role in roles.split()
+        for command in commands.split()
+    }
