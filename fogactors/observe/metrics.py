@@ -5,12 +5,10 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from typing import Final, get_args
-from wsgiref.simple_server import WSGIServer
 
-from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -23,6 +21,7 @@ from fogactors.messages import (
     TaskState,
     TierLoad,
 )
+from fogactors.observe.http import Handler, HttpServer
 from fogactors.roles.reports import Reports, Seen
 
 SENTINEL: Final = "node-sentinel"
@@ -162,32 +161,19 @@ def _buckets(bounds_s: list[float], spread: Spread) -> list[tuple[str, float]]:
     return buckets
 
 
-class _Server:
-    def __init__(self, server: WSGIServer, thread: threading.Thread) -> None:
-        self._server = server
-        self._thread = thread
-
-    @property
-    def port(self) -> int:
-        return self._server.server_port
-
-    def close(self) -> None:
-        """Stop serving, which takes up to half a second."""
-        self._server.shutdown()
-        self._server.server_close()
-        self._thread.join(2.0)
-
-
-def serve_metrics(host: str, port: int, reports: Reports) -> _Server:
+def serve_metrics(host: str, port: int, reports: Reports) -> HttpServer:
     """Serve `/metrics` from a thread; `port` 0 takes any free port.
 
     Raises:
         ConfigError: the port is taken, or may not be used.
     """
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(ReportsCollector(reports))
+
+    class ReportsHandler(Handler, MetricsHandler):
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(ReportsCollector(reports))
+
     try:
-        return _Server(*start_http_server(port, host, registry))
+        return HttpServer(host, port, ReportsHandler, "fogactors metrics")
     except OSError as error:
         text = f"[metrics] host = {host!r}, port = {port}: cannot be listened on: {error.strerror or error}"
         raise ConfigError(text) from error

@@ -1,37 +1,31 @@
 """The probes `/livez` and `/readyz`, on a port of their own.
 
-A thread answers them, because a hanging event loop must be reported and not hang the answer. The thread asks the loop
-for a turn twice a second and reads what it saw there; it never waits for the loop.
+A separate thread responds, so that a blocked event loop can be reported. The loop records its health twice a second,
+and the thread reads the latest record.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import socket
-import threading
 import time
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, Final
+from typing import Final
 
 from fogactors.errors import ConfigError
+from fogactors.observe.http import Handler, HttpServer
 from fogactors.roles.health import Health
 
 TURN_S: Final = 0.5
-"""Seconds between two turns that the loop is asked for, and so the age that an answer may have."""
-READ_S: Final = 5.0
-"""Seconds that a client may take for its request."""
-CLOSE_S: Final = 2.0
+"""Seconds between two health records, and so the maximum age of a response."""
 
 
-class _Handler(BaseHTTPRequestHandler):
-    timeout = READ_S
+class _Handler(Handler):
     server: ProbeServer  # pyright: ignore[reportIncompatibleVariableOverride]
 
-    def do_GET(self) -> None:
+    def do_GET(self) -> None:  # noqa: N802 - the library's name
         match self.path.partition("?")[0]:
             case "/livez":
                 report = self.server.health.report("livez", self.server.silent_s)
@@ -50,57 +44,30 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_HEAD = do_GET  # noqa: N815 - the library's name
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
-        """Log nothing: there is a probe every few seconds."""
 
-
-class ProbeServer(ThreadingHTTPServer):
+class ProbeServer(HttpServer):
     """A server of probes, made and closed on the event loop that it watches. `port` 0 takes any free port, which
     `address` names."""
 
-    daemon_threads = True
-    block_on_close = False
-
     def __init__(self, host: str, port: int, health: Health) -> None:
-        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        super().__init__((host, port), _Handler)
         self.health = health
-        self._loop = asyncio.get_running_loop()
         self._turned = time.monotonic()
-        self._asked = False
-        self._thread = threading.Thread(
-            target=self.serve_forever, kwargs={"poll_interval": TURN_S}, name="fogactors probe", daemon=True
-        )
         health.look()
-        self._thread.start()
-
-    @property
-    def address(self) -> tuple[str, int]:
-        return self.server_address[0], self.server_address[1]  # pyright: ignore[reportReturnType]
+        super().__init__(host, port, _Handler, "fogactors probe")
+        self._timer = asyncio.get_running_loop().call_later(TURN_S, self._turn)
 
     @property
     def silent_s(self) -> float:
         return time.monotonic() - self._turned
 
-    def service_actions(self) -> None:
-        if not self._asked:  # a loop that hangs must not collect calls
-            self._asked = True
-            with suppress(RuntimeError):  # the loop is closed, and so are we next
-                self._loop.call_soon_threadsafe(self._turn)
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore clients that hang up in the middle."""
-
     def _turn(self) -> None:
         self._turned = time.monotonic()
-        self._asked = False
+        self._timer = asyncio.get_running_loop().call_later(TURN_S, self._turn)
         self.health.look()
 
     def close(self) -> None:
-        """Close the server, which takes up to `TURN_S`. The thread ends without the loop, which may wait for it."""
-        self.shutdown()
-        self.server_close()
-        self._thread.join(CLOSE_S)
+        self._timer.cancel()
+        super().close()
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from pika.exceptions import ChannelClosedByBroker, NackError, ProbableAuthentica
 
 from fogactors.bus import MemoryBroker, Message
 from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.amqp.frames import METHOD, PROTOCOL_HEADER, frame_of
 from fogactors.bus.server import serve
 from fogactors.errors import QueueMissing
 from fogactors.journal import Journal
@@ -441,3 +442,34 @@ async def test_a_get_waits_for_a_message_that_is_read_from_disk(tmp_path):
 
     async with served(tmp_path) as port:
         assert await by_pika(port, work) == 10
+
+
+def wrong_login(properties: bytes = b"") -> bytes:
+    credentials = commands.Connection.StartOk({}, "PLAIN", "\0u\0wrong").marshal()[4:]
+    return frame_of(METHOD, 0, b"\0\x0a\0\x0b" + len(properties).to_bytes(4) + properties + credentials)
+
+
+@pytest.mark.parametrize(
+    ("sent", "code"),
+    [
+        pytest.param(wrong_login(bytes(5000)), 501, id="oversized"),
+        pytest.param(wrong_login(b"\x01a?"), 403, id="properties are not decoded"),
+        pytest.param(frame.marshal(commands.Connection.UpdateSecret("a", "b"), 0), 503, id="other method"),
+    ],
+)
+async def test_first_frame_must_be_a_small_correct_login(sent, code):
+    async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
+        await peer.send(PROTOCOL_HEADER)
+        await peer.receive()
+        await peer.send(sent)
+        assert frame.unmarshal(await peer.receive())[2].reply_code == code
+
+
+async def test_connection_gets_only_one_login_attempt():
+    async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
+        for sent in (PROTOCOL_HEADER, wrong_login()):
+            await peer.send(sent)
+            await peer.receive()
+        await peer.send(login()[1])
+        with pytest.raises(anyio.EndOfStream):
+            await peer.receive()

@@ -81,7 +81,7 @@ def scrape(reports):
     server = serve_metrics("127.0.0.1", 0, reports)
 
     def scrape():
-        with urllib.request.urlopen(f"http://127.0.0.1:{server.port}/metrics", timeout=5) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{server.address[1]}/metrics", timeout=5) as answer:
             families = list(text_string_to_metric_families(answer.read().decode()))
         return {
             (sample.name, *(value for _, value in sorted(sample.labels.items()))): sample.value
@@ -212,7 +212,7 @@ def test_a_port_that_is_taken_is_one_line(reports):
     server = serve_metrics("127.0.0.1", 0, reports)
     try:
         with pytest.raises(ConfigError, match=r"^\[metrics\] host = '127.0.0.1', port = \d+: cannot be listened on"):
-            serve_metrics("127.0.0.1", server.port, reports)
+            serve_metrics("127.0.0.1", server.address[1], reports)
     finally:
         server.close()
-    serve_metrics("127.0.0.1", server.port, reports).close()  # it is free again at once
+    serve_metrics("127.0.0.1", server.address[1], reports).close()  # it is free again at once

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, Final, cast
 
 from pamqp import commands, frame
@@ -26,15 +27,16 @@ from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import Connection as BrokerConnection
 from fogactors.bus.server.channel import Refused, ServerChannel
 from fogactors.errors import BusError
+from fogactors.listener import accepting, bind
 from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
-"""The least that a client may ask for, by the specification."""
+"""By the specification, the smallest limit that a client may request, and the limit before the login."""
 CHANNEL_MAX: Final = 2047
 HEARTBEAT_S: Final = 60
-LOGIN_S: Final = 10.0
-"""Time for a client to log in."""
+OPEN_S: Final = 10.0
+"""Time for a client to open the connection after its login."""
 CLOSE_S: Final = 3.0
 """Time for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
@@ -70,13 +72,12 @@ async def serve(
     """
     broker.declare(Topology(tuple(Exchange(f"amq.{kind}", kind) for kind in ("direct", "topic", "fanout", "headers"))))
     connections: set[ServerConnection] = set()
-    loop = asyncio.get_running_loop()
-    server = await loop.create_server(lambda: ServerConnection(broker, password, connections), host, port)
+    factory = partial(ServerConnection, broker, password, connections)
     try:
-        address = server.sockets[0].getsockname()
-        yield address[0], address[1]
+        with bind(host, port) as sock:
+            async with accepting(sock, factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN):
+                yield sock.getsockname()[:2]
     finally:
-        server.close()
         for each in tuple(connections):
             each.fail(320, "CONNECTION_FORCED - the broker stops")
         if ends := [each.closed for each in connections]:
@@ -91,7 +92,9 @@ class ServerConnection(asyncio.Protocol):
     Whatever a client sends ends its own connection at worst.
     """
 
-    def __init__(self, broker: MemoryBroker, password: str, connections: set[ServerConnection]) -> None:
+    def __init__(
+        self, broker: MemoryBroker, password: str, connections: set[ServerConnection], on_login: Callable[[], None]
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.broker = broker
         self.link: BrokerConnection
@@ -99,13 +102,14 @@ class ServerConnection(asyncio.Protocol):
         self.closed: asyncio.Future[None] = self.loop.create_future()
         self._password = password
         self._connections = connections
+        self._on_login = on_login
         self._transport: asyncio.Transport
         self._greeting = b""
         self._is_greeted = False
         self._is_logged_in = False
         self._name = "client"
         self._reader = FrameReader()
-        self._reader.frame_max = FRAME_MAX
+        self._reader.frame_max = FRAME_MIN
         self._channels: dict[int, ServerChannel] = {}
         self._unwritten: list[bytes] = []
         self._unwritten_bytes = 0
@@ -121,7 +125,6 @@ class ServerConnection(asyncio.Protocol):
         self._connections.add(self)
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=UNREAD_BYTES)
-        self._timer = self.loop.call_later(LOGIN_S, self.abort)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connections.discard(self)
@@ -151,7 +154,9 @@ class ServerConnection(asyncio.Protocol):
         used: dict[ServerChannel, None] = {}
         try:
             for kind, number, payload in self._reader.feed(data):
-                if number == 0:
+                if not self._is_logged_in:
+                    self._log_in(kind, number, payload)
+                elif number == 0:
                     if kind == METHOD:
                         self._on_control(read_method(payload))
                 elif not self._is_closing:
@@ -169,7 +174,7 @@ class ServerConnection(asyncio.Protocol):
         channel = self._channels.get(number)
         if channel is None:
             method = read_method(payload) if kind == METHOD else None
-            if not isinstance(method, commands.Channel.Open) or not self._is_logged_in:
+            if not isinstance(method, commands.Channel.Open):
                 raise Refused(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
             if (opened := len(self._channels)) >= CHANNEL_MAX:
                 text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({CHANNEL_MAX})"
@@ -197,8 +202,6 @@ class ServerConnection(asyncio.Protocol):
 
     def _on_control(self, method: Frame) -> None:
         match method:
-            case commands.Connection.StartOk():
-                self._log_in(method)
             case commands.Connection.TuneOk():
                 self.frame_max = min(method.frame_max or FRAME_MAX, FRAME_MAX)
                 if self.frame_max < FRAME_MIN:
@@ -216,17 +219,30 @@ class ServerConnection(asyncio.Protocol):
             case _:
                 raise Refused(503, f"COMMAND_INVALID - {method.name} is no command for a server")
 
-    def _log_in(self, start: commands.Connection.StartOk) -> None:
+    def _log_in(self, kind: int, number: int, payload: bytes) -> None:
+        if self._is_closing:  # Each connection gets one attempt.
+            self._end()
+            return
+        if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
+            raise Refused(503, "COMMAND_INVALID - expected 'connection.start-ok'")
+        # A crafted table is expensive to decode, so the client properties are skipped until the password is verified.
+        credentials = payload[8 + int.from_bytes(payload[4:8]) :]
+        start = commands.Connection.StartOk()
+        start.unmarshal(bytes(4) + credentials)
         password = str(start.response).rpartition("\0")[2]
         if start.mechanism != "PLAIN" or not hmac.compare_digest(password.encode(), self._password.encode()):
             raise Refused(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
+        start.unmarshal(payload[4:])
         self._name = str((start.client_properties or {}).get("connection_name") or "client")
         self._is_logged_in = True
+        self._reader.frame_max = FRAME_MAX
+        self._timer = self.loop.call_later(OPEN_S, self.abort)
+        self._on_login()
         self.send(0, commands.Connection.Tune(CHANNEL_MAX, FRAME_MAX, HEARTBEAT_S))
 
     def _open(self, virtual_host: str) -> None:
-        if not self._is_logged_in or self._watch is not None:
-            raise Refused(503, "COMMAND_INVALID - log in first, and open the connection once")
+        if self._watch is not None:
+            raise Refused(503, "COMMAND_INVALID - the connection is already open")
         if virtual_host not in ("/", ""):
             raise Refused(530, f"NOT_ALLOWED - vhost {virtual_host} not found; the only one is /")
         try:

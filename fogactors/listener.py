@@ -1,0 +1,190 @@
+"""A TCP listener that limits unauthenticated connections in number, size and time.
+
+A connection is *pending* until its protocol reports a login. Rejecting new connections at the limit would let idle ones
+lock everyone out, and always evicting old ones would break a burst of legitimate clients. So new connections wait in
+the kernel's backlog, where they need no descriptor, until a pending one logs in or outlasts its grace period.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, suppress
+from ssl import SSLContext
+from typing import Final, cast
+
+import anyio
+
+MAX_PENDING: Final = 128
+LOGIN_TIMEOUT_S: Final = 10.0
+"""The lifetime of a pending connection, including its TLS handshake."""
+GRACE_S: Final = 1.0
+"""The age at which a pending connection may be evicted in favor of a new one."""
+FLOOD_GRACE_S: Final = 0.1
+"""The grace period right after an eviction. It is short, so that a flood drains from the backlog quickly."""
+RETRY_S: Final = 0.01
+ACCEPT_BATCH: Final = 16
+"""Connections accepted per iteration of the event loop."""
+
+ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
+"""Creates the protocol of one connection. The protocol calls the argument once its client has logged in."""
+
+
+def bind(host: str, port: int) -> socket.socket:
+    """Return a listening socket. Port 0 selects a free port.
+
+    Raises:
+        OSError: the address is in use or not available.
+    """
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
+
+
+@asynccontextmanager
+async def accepting(
+    sock: socket.socket, factory: ProtocolFactory, *, max_bytes: int, ssl: SSLContext | None = None
+) -> AsyncGenerator[None]:
+    """Accept connections while the block runs, then abort the pending ones.
+
+    Args:
+        sock: a listening socket. The caller closes it, and also the authenticated connections.
+        factory: creates the protocol of each connection.
+        max_bytes: how much a protocol receives before the login. Further input is delayed until the login.
+        ssl: enables TLS.
+    """
+    listener = _Listener(factory, max_bytes, ssl)
+    task = asyncio.create_task(listener.run(sock))  # A task group would wrap the exceptions of the block.
+    try:
+        yield
+    finally:
+        task.cancel()
+        for connection in tuple(listener.pending):
+            connection.abort()
+        with anyio.CancelScope(shield=True):
+            await asyncio.wait([task, *listener.handshakes], timeout=GRACE_S)
+
+
+def _pending_limit() -> int:
+    """Return `MAX_PENDING`, or an eighth of the descriptors if that is less: a process has up to four listeners."""
+    descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
+    return min(MAX_PENDING, descriptors // 8) if descriptors > 0 else MAX_PENDING
+
+
+class _Listener:
+    """The accept loop. `pending` maps connections to the time at which they were accepted, oldest first."""
+
+    def __init__(self, factory: ProtocolFactory, max_bytes: int, ssl: SSLContext | None) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.factory = factory
+        self.max_bytes = max_bytes
+        self.ssl = ssl
+        self.pending: dict[_Connection, float] = {}
+        self.handshakes: set[asyncio.Task[None]] = set()
+        self._limit = _pending_limit()
+        self._evicted_at = -math.inf
+
+    async def run(self, sock: socket.socket) -> None:
+        sock.setblocking(False)
+        while True:
+            await anyio.wait_readable(sock)
+            try:
+                for _ in range(ACCEPT_BATCH):
+                    self._accept(sock)
+                    await self._enforce_limit()
+            except (BlockingIOError, ConnectionError):
+                continue
+            except OSError:  # The process is out of descriptors or memory. Clients stay in the backlog meanwhile.
+                await asyncio.sleep(RETRY_S)
+
+    def _accept(self, sock: socket.socket) -> None:
+        client, address = sock.accept()
+        connection = _Connection(self, client, address[0])
+        self.pending[connection] = self.loop.time()
+        handshake = self.loop.create_task(connection.open())
+        self.handshakes.add(handshake)
+        handshake.add_done_callback(self.handshakes.discard)
+
+    async def _enforce_limit(self) -> None:
+        """Wait for a free slot, or evict the oldest connection of the host that has the most."""
+        while len(self.pending) > self._limit:
+            [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
+            oldest, now = next(each for each in self.pending if each.host == host), self.loop.time()
+            grace_s = FLOOD_GRACE_S if now - self._evicted_at < GRACE_S else GRACE_S
+            if now - self.pending[oldest] < grace_s:
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._evicted_at = now
+                oldest.abort()
+
+
+class _Connection(asyncio.Protocol):
+    """A wrapper that enforces the deadline and the byte budget on a protocol until it reports a login."""
+
+    def __init__(self, listener: _Listener, sock: socket.socket, host: str) -> None:
+        self.host = host
+        self._listener = listener
+        self._sock = sock
+        self._transport: asyncio.Transport | None = None
+        self._protocol = listener.factory(self._on_login)
+        self._deadline = listener.loop.call_later(LOGIN_TIMEOUT_S, self.abort)
+        self._budget: int | None = listener.max_bytes
+        self._excess = b""
+
+    async def open(self) -> None:
+        try:
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await self._listener.loop.connect_accepted_socket(lambda: self, self._sock, ssl=self._listener.ssl)
+        except OSError:
+            self.abort()
+
+    def abort(self) -> None:
+        self._release_slot()
+        if self._transport is not None:
+            self._transport.abort()
+        else:
+            with suppress(OSError):  # This fails the handshake, and the event loop then closes the socket.
+                self._sock.shutdown(socket.SHUT_RDWR)
+
+    def _release_slot(self) -> None:
+        self._deadline.cancel()
+        self._listener.pending.pop(self, None)
+
+    def _on_login(self) -> None:
+        self._release_slot()
+        self._listener.loop.call_soon(self._lift_budget)  # The protocol may be inside `data_received` right now.
+
+    def _lift_budget(self) -> None:
+        excess, self._excess, self._budget = self._excess, b"", None
+        if excess and self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
+            self._protocol.data_received(excess)
+
+    def data_received(self, data: bytes) -> None:
+        if self._budget is not None:
+            self._excess += data[self._budget :]
+            data = data[: self._budget]
+            self._budget -= len(data)
+            if self._excess and self._transport is not None:
+                self._transport.pause_reading()
+        if data:
+            self._protocol.data_received(data)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._protocol.connection_made(transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._release_slot()
+        self._excess = b""  # The protocol and this wrapper form a cycle, which may not be collected soon.
+        if self._transport is not None:
+            self._protocol.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()

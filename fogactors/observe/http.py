@@ -1,0 +1,85 @@
+"""The HTTP server for probes and metrics.
+
+It has a dedicated thread and event loop, so it responds even while the main loop is blocked. Its clients never log in,
+so the limits of `fogactors.listener` apply until their connection closes, after one request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from http.server import BaseHTTPRequestHandler
+from io import BytesIO
+from typing import Any, Final, cast
+
+from fogactors.listener import accepting, bind
+
+MAX_REQUEST_BYTES: Final = 16 * 1024
+CLOSE_S: Final = 2.0
+
+
+class Handler(BaseHTTPRequestHandler):
+    """A request handler that works on bytes instead of a socket, so that a slow client cannot block it."""
+
+    def setup(self) -> None:
+        self.rfile = BytesIO(self.request)
+        self.wfile = self.response = BytesIO()
+
+    def finish(self) -> None:
+        """Keep `response` open for the server to read."""
+
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
+        """Log nothing, because requests arrive every few seconds."""
+
+
+class HttpServer:
+    """A running server for requests without a body.
+
+    Args:
+        host: the address to listen on.
+        port: 0 selects a free port, which `address` then contains.
+        handler: instantiated for each request.
+        name: the name of the thread.
+
+    Raises:
+        OSError: the address is in use or not available.
+    """
+
+    def __init__(self, host: str, port: int, handler: type[Handler], name: str) -> None:
+        self._sock = bind(host, port)
+        self.address: tuple[str, int] = self._sock.getsockname()[:2]
+        self.handler = handler
+        self._closing: Future[None] = Future()
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name=name, daemon=True)
+        self._thread.start()
+
+    async def _serve(self) -> None:
+        with self._sock:
+            async with accepting(self._sock, lambda _: _HttpProtocol(self), max_bytes=MAX_REQUEST_BYTES):
+                await asyncio.wrap_future(self._closing)
+
+    def close(self) -> None:
+        """Close the port and all connections."""
+        if not self._closing.done():
+            self._closing.set_result(None)
+        self._thread.join(CLOSE_S)
+
+
+class _HttpProtocol(asyncio.Protocol):
+    def __init__(self, server: HttpServer) -> None:
+        self._server: Any = server  # Handlers are annotated for the servers of `socketserver`.
+        self._transport: asyncio.Transport
+        self._request = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._request += data
+        if b"\n\r\n" in self._request or b"\n\n" in self._request:
+            handler = self._server.handler(self._request, self._transport.get_extra_info("peername"), self._server)
+            self._transport.write(handler.response.getvalue())
+            self._transport.close()
+        elif len(self._request) >= MAX_REQUEST_BYTES:
+            self._transport.abort()
