@@ -1,5 +1,7 @@
 """The search in the history, and the values that it hides."""
 
+import subprocess
+import sys
 from datetime import UTC, datetime
 
 import msgspec
@@ -152,3 +154,19 @@ def test_deep_json_does_not_grow_on_its_way_to_a_page():
     deep = b'{"a":%b1%b,"password":"x"}' % (b"[" * 300, b"]" * 300)
     assert indented(deep.decode()) == deep.decode()
     assert HIDER.shown("t", deep).endswith('"password":"(hidden)"')
+
+
+async def overflow_the_cache():
+    index = Index(HIDER)
+    await add(index, *(record(str(number), args=b'{"a":"%b"}' % (b"a" * 4000)) for number in range(6000)))
+    assert await states(index, q="5999") == {"5999": "succeeded"}
+
+
+def test_index_works_without_a_writable_file():
+    program = (
+        f"import anyio, resource, {__name__} as tests;"
+        "resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0));"
+        "anyio.run(tests.overflow_the_cache)"
+    )
+    done = subprocess.run([sys.executable, "-B", "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""The console's searchable copy of the history, in a temporary SQLite file.
+"""The console's searchable copy of the history, in a temporary SQLite database.
 
 It is built from the store's log alone, so the console keeps nothing and any number of them may run. Times are Unix
 times. Queries run in a thread: in `fogactors up` the broker shares the event loop.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing
 from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
 import anyio
@@ -159,6 +160,19 @@ def _condition(word: str) -> tuple[str, list[str]]:
     return " OR ".join(rf"{column} LIKE ? ESCAPE '\'" for column in columns), [f"%{text}%"] * len(columns)
 
 
+def _open_database() -> sqlite3.Connection:
+    """Open a temporary database: in a file if SQLite can write one, otherwise in memory."""
+    try:
+        # SQLite creates the file only when its cache overflows, which could be days from now.
+        with closing(sqlite3.connect("")) as trial:
+            trial.executescript("PRAGMA cache_size = 1; CREATE TABLE trial AS SELECT zeroblob(200000)")
+    except sqlite3.OperationalError:
+        database = sqlite3.connect(":memory:", check_same_thread=False)
+        database.execute("PRAGMA temp_store = MEMORY")
+        return database
+    return sqlite3.connect("", check_same_thread=False)
+
+
 class Index:
     """The tasks and attempts of the history.
 
@@ -168,7 +182,7 @@ class Index:
 
     def __init__(self, hider: Hider) -> None:
         self._hider = hider
-        self._db = sqlite3.connect("", check_same_thread=False)
+        self._db = _open_database()
         self._db.row_factory = Row
         self._db.executescript(_SCHEMA)
         self._turn = anyio.CapacityLimiter(1)
