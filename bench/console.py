@@ -16,7 +16,7 @@ import psutil
 from tests.integration.conftest import VARIABLES
 from tests.integration.fog import Fog, Services, apply_topology, connected, own_vhost, until
 from tests.web import shop
-from tests.web.support import Visitor, browsing, shopping, start_console, start_worker
+from tests.web.support import TOKEN, Visitor, browsing, shopping, start_console, start_worker
 
 TASKS, BATCH = 100_000, 5000
 PAINT = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
@@ -47,13 +47,14 @@ async def main(fog: Fog) -> None:
     url, began = await start_console(fog), time.monotonic()
     (process,) = (each for each in psutil.Process().children() if each.cmdline()[-1] == "console")
     async with Visitor(url) as visitor:
+        await visitor.sign_in()
         await visitor.sees(f"/task?id={id_}", "Attempt 1")
         print(f"a new console has read the history after {time.monotonic() - began:.1f} s")
         await visitor.sees("/tasks", "all 100,000 succeeded 90,000 failed 10,000")
         await visitor.sees("/", "10,000 dead letters")
     lists = ("/tasks", "/tasks?q=order%3Dorder-7", "/tasks?sort=longest", "/letters", "/letters?q=order-70")
     async with browsing(url) as page:
-        await page.goto("/login")  # the start of Chromium does not count
+        await page.goto(f"/?token={TOKEN}")  # the start of Chromium does not count
         for path in (
             "/",
             *lists,

@@ -274,7 +274,6 @@ services:
       FOGACTORS_NODE__USER: operator
       FOGACTORS_USERS__OPERATOR__PASSWORD_FILE: /run/secrets/operator_password
       FOGACTORS_CONSOLE__HOST: 0.0.0.0
-      FOGACTORS_CONSOLE__REQUIRE_LOGIN: "true"
       FOGACTORS_CONSOLE__TOKEN_FILE: /run/secrets/console_token
     deploy:
       <<: [*restart, *update]

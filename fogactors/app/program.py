@@ -56,13 +56,14 @@ START_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A running program. `tiers`: those that it serves."""
+    """A running program. `tiers`: those that it serves. `links`: URLs for the live display, by name."""
 
     settings: Settings
     system: ActorSystem
     context: RoleContext
     services: Services
     tiers: tuple[str, ...]
+    links: dict[str, str] = field(default_factory=dict[str, str])
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
     _drain_began: anyio.Event = field(default_factory=anyio.Event)
 

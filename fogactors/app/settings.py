@@ -194,7 +194,6 @@ class ConsoleSettings:
     port: Port = CONSOLE_PORT
     url: PublicUrl = ""
     token: Secret = field(default="", repr=False)
-    require_login: bool = False
     hide: tuple[str, ...] = ("*password*", "*secret*", "*token*")
     cert_file: str = ""
     key_file: str = ""

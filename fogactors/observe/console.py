@@ -62,7 +62,8 @@ async def live(
     # Not rich's own refreshing: that is a thread, which would read the board while the loop writes it.
     with Live(console=console, auto_refresh=False, transient=True) as display:
         while True:
-            display.update(live_view(await look(program), board, so_far()), refresh=True)
+            links = (Text(f"{name}: {url}") for name, url in program.links.items())
+            display.update(Group(*links, live_view(await look(program), board, so_far())), refresh=True)
             await anyio.sleep(refresh_s)
 
 

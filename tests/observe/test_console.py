@@ -138,7 +138,7 @@ def program_of(system: ActorSystem):
     async def depths():
         return {"q": depth(1)}
 
-    return SimpleNamespace(system=system, depths=depths)
+    return SimpleNamespace(system=system, depths=depths, links={"console": "http://host/?token=a"})
 
 
 def tier_of(name: str, *, slow: bool) -> SupervisorSpec:
@@ -197,3 +197,8 @@ async def test_live_elsewhere_is_a_plain_line(monkeypatch, file, options):
     monkeypatch.setattr(console_module, "PLAIN_S", 0.01)
     text = await shown(file(), "ETA", progress=lambda: Progress(1, 2, 0), **options)
     assert text.splitlines()[0] == "1 of 2 done, 0 failed, 3 running, 0 tasks/s, ETA -:--"
+
+
+@pytest.mark.asyncio
+async def test_live_display_starts_with_the_console_link():
+    assert "console: http://host/?token=a" in (await shown(Terminal(), "tier-executor-light")).splitlines()[0]

@@ -64,9 +64,9 @@ def text_of(response) -> str:
 class Visitor(httpx2.AsyncClient):
     """A browser without scripts."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, **options) -> None:
         super().__init__(
-            base_url=url, headers={"origin": url}, follow_redirects=True, trust_env=False, timeout=DEADLINE_S
+            base_url=url, headers={"origin": url}, follow_redirects=True, trust_env=False, timeout=DEADLINE_S, **options
         )
 
     async def sign_in(self, name="", password=TOKEN):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import socket
+import ssl
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -18,6 +20,7 @@ from fogactors.app.found import Running
 from fogactors.app.web.actions import ACTIONS
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
+from fogactors.listener import MAX_PENDING
 from fogactors.messages import Beat, ClusterChange, Task
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.tasks.history import HistoryWriter
@@ -26,6 +29,7 @@ from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
 from tests.coord.beats import write_beat
 from tests.integration.fog import Fog, Services, store
 from tests.integration.page import free_port
+from tests.integration.tls import make_authority, make_certificate
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of
 
@@ -199,10 +203,12 @@ async def test_the_history_survives_a_kill(tmp_path):
         await own.start()
         await own.submit(shop.invoice, "kept")
         async with Visitor(own.url) as visitor:
+            await visitor.sign_in()
             await visitor.sees("/tasks?q=kept", "succeeded 1")
         own.process.kill9()
         await own.start()
         async with Visitor(own.url) as visitor:
+            await visitor.sign_in()
             await visitor.sees("/tasks?q=kept", "succeeded 1")
             async with visitor.stream("GET", "/", headers={"accept": "text/event-stream"}):
                 assert (await own.process.stop()).code == 0
@@ -214,6 +220,7 @@ async def test_the_history_survives_a_kill(tmp_path):
 async def test_the_role_starts_without_its_servers_and_says_so(up):
     nowhere = Services(f"amqp://127.0.0.1:{free_port()}", "", f"redis://127.0.0.1:{free_port()}")
     async with Visitor(await start_console(up.fog, services=nowhere)) as visitor:
+        await visitor.sign_in()
         assert "refused the connection" in await visitor.sees("/", "the broker ([bus] url) cannot be reached")
         assert {(await visitor.get(f"{page}?id=a")).status_code for page in PAGES} == {200, 404, 503}
 
@@ -226,7 +233,7 @@ async def test_only_an_operator_may_act(up, login):
     async with Visitor(up.url) as visitor:
         if login:
             assert (await visitor.sign_in(*login)).is_success == login[1].endswith("!")
-        assert (await visitor.get("/tasks")).status_code == 200
+        assert ((await visitor.get("/tasks")).url.path == "/tasks") == (login == ("vera", f"{TOKEN}!"))
         assert {(await visitor.post(path, data={"action": "purge"})).status_code for path in POSTS} == {403}
 
 
@@ -251,12 +258,64 @@ async def test_a_cookie_is_worthless_after_signing_out(operator):
     assert (await operator.post("/preview", data={"action": "purge"})).status_code == 403
 
 
-async def test_a_foreign_host_name_gets_no_page(operator):
-    assert (await operator.get("/", headers={"host": "evil.example"})).status_code == 421
+@pytest.mark.parametrize("accept", ["text/html", "application/json", "text/event-stream"])
+async def test_every_page_requires_a_login(up, accept):
+    async with Visitor(up.url) as visitor:
+        for path in (*PAGES, "/unknown", "/?token=", "/?token=wrong"):
+            async with visitor.stream("GET", path, headers={"accept": accept}) as response:
+                assert response.url.path == "/login"
 
 
-async def test_behind_a_proxy_all_links_have_the_prefix_and_reading_can_need_a_login(up):
-    settings = {"CONSOLE__URL": "http://ops.example/fog/", "CONSOLE__REQUIRE_LOGIN": "true"}
+async def test_configured_token_is_not_printed(up):
+    assert TOKEN not in await up.process.line("the console is at")
+
+
+@pytest.fixture(scope="module")
+def link(up, tmp_path_factory):
+    """The link that a second `up`, without configured logins, prints."""
+    fog = Fog(Services("", ""), tmp_path_factory.mktemp("second"))
+    try:
+        process = fog.start("up", "--memory", RUNTIME_DIR=str(fog.folder))
+        yield anyio.run(process.line, "the console is at").split()[-1]
+    finally:
+        fog.clean_up()
+
+
+async def test_printed_link_signs_in_despite_failed_logins_of_others(link):
+    async with Visitor(link.partition("/?")[0]) as visitor:
+        assert 429 in [(await visitor.sign_in("", "wrong")).status_code for _ in range(11)]
+        assert (await visitor.get(link)).url.raw_path == b"/"
+
+
+async def test_browser_stays_signed_in_to_two_consoles(link, operator):
+    assert (await operator.get(link)).url.path == "/"
+    assert (await operator.get("/tasks")).url.path == "/tasks"
+
+
+async def test_flood_is_evicted_while_a_stream_continues(up, operator):
+    address = ("127.0.0.1", urlsplit(up.url).port)
+    async with operator.stream("GET", "/", headers={"accept": "text/event-stream"}) as stream:
+        with ExitStack() as stack:
+            flood = [stack.enter_context(socket.create_connection(address, 30)) for _ in range(MAX_PENDING + 1)]
+            assert await anyio.to_thread.run_sync(flood[0].recv, 1) == b""
+            await operator.post("/logout")
+        assert await stream.aread()  # Signing out finishes the stream. An aborted one would raise.
+
+
+async def test_console_serves_https(up, tmp_path):
+    authority = make_authority(tmp_path, "ca")
+    cert, key = map(str, make_certificate(authority, "console"))
+    url = await start_console(up.fog, services=up.services, CONSOLE__CERT_FILE=cert, CONSOLE__KEY_FILE=key)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(authority)
+    async with Visitor(url.replace("http", "https"), verify=context) as visitor:
+        visitor.headers["connection"] = "close"  # The large form must be the first request of its connection.
+        await visitor.sign_in()
+        assert (await visitor.post("/preview", data={"action": "purge", "unused": "a" * 900_000})).url.path == "/job"
+
+
+async def test_behind_a_proxy_all_links_have_the_prefix(up):
+    settings = {"CONSOLE__URL": "http://ops.example/fog/"}
     async with Visitor(await start_console(up.fog, services=up.services, **settings)) as visitor:
         visitor.headers["origin"] = "http://ops.example"
         for path in (*PAGES, "/fog/tasks"):
@@ -343,10 +402,12 @@ async def test_hostile_queries_and_forms_cause_no_error_of_the_server(operator, 
         "/%ff",
     ],
 )
-async def test_path_tricks_find_nothing(up, path):
+async def test_path_tricks_find_nothing(up, operator, path):
+    headers = "Host: {host}\r\nCookie: {cookie}".format_map(operator.build_request("GET", "/").headers)
+
     def ask():  # by hand, because an HTTP client would repair the path
         with socket.create_connection(("127.0.0.1", urlsplit(up.url).port), timeout=30) as raw:
-            raw.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+            raw.sendall(f"GET {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode())
             return raw.recv(12)
 
     assert await anyio.to_thread.run_sync(ask) == b"HTTP/1.1 404"

@@ -113,6 +113,9 @@ async def test_an_operator_cures_a_backlog_and_replays_a_failed_task(tmp_path):
         url = await start_console(fog, NODE__NAME="gateway", **as_operator)
         async with browsing(url) as page, shopping(fog.services) as submitter:
             await page.goto("/?window=5m")
+            await inspect(page, "login")
+            await page.get_by_label("Password or token").fill(TOKEN)
+            await page.keyboard.press("Enter")
             await expect(page.get_by_text("All is well.")).to_be_visible()
             await see_the_queue_grow(page, submitter)
             await fires("FogactorsNoConsumer", ["work.shop.heavy"])
@@ -164,10 +167,6 @@ async def find_the_failed_task(page):
 
 async def edit_and_replay(page):
     await click(page, "Dead letters")
-    await click(page, "Sign in")
-    await inspect(page, "login")
-    await page.get_by_label("Password or token").fill(TOKEN)
-    await page.keyboard.press("Enter")
     await page.get_by_role("checkbox").press("Space")
     await expect(page.get_by_role("status")).to_have_text("Held while you select")
     await inspect(page, "letters")

@@ -388,6 +388,7 @@ async def _console(program: Program, settings: Settings, name: str) -> AsyncGene
 
     async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
         say(f"the console is at {url}")
+        program.links["console"] = url
         yield
 
 

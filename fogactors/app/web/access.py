@@ -9,9 +9,10 @@ from __future__ import annotations
 import hmac
 import secrets
 import time
+import zlib
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
-from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -23,11 +24,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fogactors.app.settings import Settings
 
-COOKIE: Final = "fogactors_console"
 SESSION_S: Final = 12 * 3600
 MOST_SESSIONS: Final = 1000
 FAILURES_A_MINUTE: Final = 10
 """Failed logins from one address, after which it must wait."""
+UNGUESSABLE_LENGTH: Final = 24
+"""A correct secret of this length never has to wait, so that others at the same address cannot lock its owner out."""
 
 HEADERS: Final = {
     "content-security-policy": (
@@ -73,20 +75,18 @@ class Access:
 
     def user(self, request: Request) -> User | None:
         """Return the user of a request's session."""
-        until, user = self._sessions.get(request.cookies.get(COOKIE, ""), (0.0, None))
+        until, user = self._sessions.get(request.cookies.get(_cookie_name(request), ""), (0.0, None))
         return user if time.time() < until else None
-
-    def may_read(self, request: Request) -> bool:
-        """Return whether a request may see pages."""
-        return not self._config.require_login or self.user(request) is not None
 
     def sign_in(self, request: Request, response: Response, name: str, password: str) -> None:
         """Begin a session, and set its cookie. The token has an empty name. Raises `HTTPException`."""
         address, now = request.client.host if request.client else "", time.time()
-        if sum(each == address and 0 <= now - at < 60 for each, at in self._failures) >= FAILURES_A_MINUTE:
-            raise HTTPException(429, "too many failed logins; try again in a minute")
         expected, user = self._logins.get(name, ("", None))
-        if not hmac.compare_digest(password.encode(), expected.encode()) or user is None:
+        is_correct = hmac.compare_digest(password.encode(), expected.encode())
+        failures = sum(each == address and 0 <= now - at < 60 for each, at in self._failures)
+        if failures >= FAILURES_A_MINUTE and not (is_correct and len(expected) >= UNGUESSABLE_LENGTH):
+            raise HTTPException(429, "too many failed logins; try again in a minute")
+        if not is_correct or user is None:
             self._failures.append((address, now))
             raise HTTPException(403, "the name or the password is wrong; for a token leave the name empty")
         session = secrets.token_urlsafe(32)
@@ -94,47 +94,53 @@ class Access:
         if len(self._sessions) > MOST_SESSIONS:
             del self._sessions[next(iter(self._sessions))]
         is_secure = "https" in (self._public.scheme, request.scope["scheme"])
-        response.set_cookie(COOKIE, session, SESSION_S, path=self.prefix or "/", secure=is_secure, httponly=True)
+        response.set_cookie(
+            _cookie_name(request), session, SESSION_S, path=self.prefix or "/", secure=is_secure, httponly=True
+        )
 
     def sign_out(self, request: Request) -> None:
         """End a request's session."""
-        self._sessions.pop(request.cookies.get(COOKIE, ""), None)
+        self._sessions.pop(request.cookies.get(_cookie_name(request), ""), None)
 
     def guard(self, app: ASGIApp) -> ASGIApp:
         """Return an application that passes only permitted requests on, and adds `HEADERS` to every response."""
 
         async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+            request = Request(scope)
+            user = self.user(request)
+            if user:
+                request.state.on_login()  # This lifts the listener's limits from the connection.
+
             async def send_with_headers(message: Message) -> None:
                 if message["type"] == "http.response.start":
-                    MutableHeaders(scope=message).update(HEADERS)
+                    MutableHeaders(scope=message).update(HEADERS if user else {**HEADERS, "connection": "close"})
                 await send(message)
 
             if f"{scope['path']}/".startswith(f"{self.prefix}/"):  # a proxy may pass the prefix on, or not
                 scope["path"] = scope["path"].removeprefix(self.prefix) or "/"
-            await (self._refusal(Request(scope)) or app)(scope, receive, send_with_headers)
+            await (self._refusal(request, user) or app)(scope, receive, send_with_headers)
 
         return guarded
 
-    def _refusal(self, request: Request) -> Response | None:
-        path, user = request.scope["path"], self.user(request)
-        if not self._config.require_login and not self._is_own_host(request.headers.get("host", "")):
-            return PlainTextResponse("the console does not know this host name; name it in [console] url", 421)
+    def _refusal(self, request: Request, user: User | None) -> Response | None:
+        path = request.scope["path"]
         if request.method not in ("GET", "HEAD"):
             if not self._is_same_origin(request):
                 return PlainTextResponse("the request comes from another site; behind a proxy set [console] url", 403)
             if path not in ("/login", "/logout") and not (user and user.may_act):
                 return PlainTextResponse("only an operator may do this; go back and sign in", 403)
-        elif not (self.may_read(request) or path == "/login" or path.startswith("/static/")):
+        elif "token" in request.query_params:
+            return self._sign_in_by_link(request)
+        elif not (user or path == "/login" or path.startswith("/static/")):
             return RedirectResponse(f"{self.prefix}/login?{urlencode({'next': place_of(request)})}", 303)
         return None
 
-    def _is_own_host(self, host: str) -> bool:
-        """Return whether a host is no stranger's name. With one that leads here, a site could read all pages."""
-        try:
-            name = urlsplit(f"//{host}").hostname or ""
-            return name in ("localhost", self._public.hostname) or bool(ip_address(name))
-        except ValueError:
-            return False
+    def _sign_in_by_link(self, request: Request) -> Response:
+        """Exchange the token for a cookie. The redirect removes the token from the address bar, even a wrong one."""
+        response = RedirectResponse(f"{self.prefix}/", 303)
+        with suppress(HTTPException):  # The redirect then leads to the login page.
+            self.sign_in(request, response, "", request.query_params["token"])
+        return response
 
     def _is_same_origin(self, request: Request) -> bool:
         if site := request.headers.get("sec-fetch-site"):
@@ -142,6 +148,11 @@ class Access:
         own = f"{request.scope['scheme']}://{request.headers.get('host')}"
         public = f"{self._public.scheme}://{self._public.netloc}" if self._public.netloc else own
         return request.headers.get("origin") in (own, public)
+
+
+def _cookie_name(request: Request) -> str:
+    """Return a name that depends on the port in the browser's URL, because all ports of a host share their cookies."""
+    return f"fogactors_console_{zlib.crc32(request.headers.get('host', '').encode()):08x}"
 
 
 def place_of(request: Request) -> str:

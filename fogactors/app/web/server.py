@@ -6,10 +6,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import secrets
 import socket
 import ssl
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import anyio
@@ -24,6 +27,7 @@ from fogactors.bus.base import Bus
 from fogactors.coord.base import Coord
 from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
 from fogactors.errors import BusError, ConfigError
+from fogactors.listener import accepting, bind
 from fogactors.roles import CONSOLE
 from fogactors.roles.base import controlled, with_link
 
@@ -31,12 +35,19 @@ TREE: Final = "web"
 CLOSE_S: Final = 2
 """Seconds that requests get to finish at a stop."""
 CONNECT_S: Final = 3.0
+MAX_ANONYMOUS_BYTES: Final = 32 * 1024
+"""The input that is read before a login: enough for the largest headers and the login form."""
 
 
 class _Server(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Generator[None]:
         yield  # the program handles them
+
+    def create_protocol(self, on_login: Callable[[], None]) -> asyncio.Protocol:
+        """Return the protocol for one connection. Its requests find `on_login` in their `state`."""
+        protocol: Any = self.config.http_protocol_class
+        return protocol(config=self.config, server_state=self.server_state, app_state={"on_login": on_login})
 
 
 class LinkStarter(Actor[Any]):
@@ -79,6 +90,7 @@ class WebConsole(Actor[Any]):
         config = uvicorn.Config(
             site.app(),
             lifespan="off",
+            http="h11",
             ws="none",
             log_config=None,
             log_level="error",
@@ -89,17 +101,21 @@ class WebConsole(Actor[Any]):
             ssl_certfile=self._config.cert_file or None,
             ssl_keyfile=self._config.key_file or None,
         )
+        config.load()
         server = _Server(config)
 
         async def serve() -> None:
-            # Cancelled, uvicorn would leave its port and its connections open. It ends within `CLOSE_S`.
+            # Cancelled, uvicorn would leave its connections open. It ends within `CLOSE_S`.
             with anyio.CancelScope(shield=True):
-                await server.serve([self._listener.dup()])
+                await server.serve(sockets=[])
 
         async with anyio.create_task_group() as serving:
             serving.start_soon(serve)
             try:
-                await self.ctx.wait_stop()
+                async with accepting(
+                    self._listener, server.create_protocol, max_bytes=MAX_ANONYMOUS_BYTES, ssl=config.ssl
+                ):
+                    await self.ctx.wait_stop()
             finally:
                 site.closing.set()
                 server.should_exit = True
@@ -109,15 +125,19 @@ class WebConsole(Actor[Any]):
 async def serving_console(program: Program, settings: Settings, *, is_guest: bool) -> AsyncGenerator[str]:
     """Run the console in a program. Yields its URL.
 
+    If no login is configured, a token is generated and included in the URL. A configured token is never included.
+
     Args:
         settings: name the broker and the store as another process would reach them.
         is_guest: whether it runs inside `fogactors up`, which takes a free port if the default one is in use.
 
     Raises:
-        ConfigError: it cannot listen, its certificate cannot be used, or nobody could sign in.
+        ConfigError: it cannot listen, or its certificate cannot be used.
     """
     context, config = program.context, settings.console
     _check(settings)
+    token = "" if Access(settings).has_logins else secrets.token_hex(16)
+    settings = replace(settings, console=replace(config, token=token or config.token))
     bus = context.make_bus(CONSOLE)
     with _listen(
         config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
@@ -131,16 +151,16 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
             SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
         await tree.ask(StartChild(starter))  # only now, because it asks its supervisor at once
-        host = f"[{config.host}]" if ":" in config.host else config.host
-        yield config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - browsers block these
+        host = f"[{host}]" if ":" in host else host
+        url = config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
+        yield f"{url.rstrip('/')}/?token={token}" if token else url
         await program.system.stop(tree)  # before `fogactors up` closes the port that it asks
 
 
 def _check(settings: Settings) -> None:
     """Check here, and not with all settings: other roles read the same file, but do not get the console's secrets."""
     config = settings.console
-    if config.require_login and not Access(settings).has_logins:
-        raise ConfigError("[console] require_login is set, but nobody could sign in; set FOGACTORS_CONSOLE__TOKEN")
     if config.cert_file or config.key_file:
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(config.cert_file, config.key_file or None)
@@ -151,7 +171,7 @@ def _check(settings: Settings) -> None:
 def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
     """Listen on the first of these ports that is free."""
     try:
-        return socket.create_server((host, ports[0]), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        return bind(host, ports[0])
     except OSError as error:
         if ports[1:]:
             return _listen(host, ports[1:])

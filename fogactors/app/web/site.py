@@ -125,11 +125,10 @@ class Site:
 
     def _values(self, request: Request, values: Values) -> Values:
         """Return the values of a page, with those that all pages have."""
-        user, may_read = self._access.user(request), self._access.may_read(request)
-        facts = self._monitor.facts if may_read else None
+        user = self._access.user(request)
+        facts = self._monitor.facts if user else None
         return {
             "user": user,
-            "may_read": may_read,
             "may_act": bool(user and user.may_act),
             "here": place_of(request) if request.method == "GET" else "/",
             "query": request.query_params,
@@ -154,14 +153,14 @@ class Site:
                 raise HTTPException(429, "too many pages are open; close some")
             updates = self._updates(view, template, request)
             return StreamingResponse(updates, media_type="text/event-stream", headers={"x-accel-buffering": "no"})
-        if self._access.may_read(request):
+        if self._access.user(request):
             await self._monitor.watch()
         return self._render(request, view.__name__, await view(self._monitor, request.query_params))
 
     async def _updates(self, view: View, template: jinja2.Template, request: Request) -> AsyncIterator[bytes]:
         self._streams += 1
         try:
-            while not self.closing.is_set() and self._access.may_read(request):
+            while not self.closing.is_set() and self._access.user(request):
                 began = anyio.current_time()
                 await self._monitor.watch()
                 try:
@@ -182,7 +181,7 @@ class Site:
     # -- logins
 
     async def login(self, _: Monitor, query: Query) -> Values:
-        return {"has_logins": self._access.has_logins, "next": query.get("next", "")}
+        return {"next": query.get("next", "")}
 
     async def _sign_in(self, request: Request) -> Response:
         form = await _form(request)
