@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 SKEW_TOLD_S: Final = 5.0
@@ -70,6 +70,12 @@ class Clock:
         now = _steady()
         if self._offset is None or now - asked <= SLOW_ANSWER_S:
             self._offset = store_s - (asked + now) / 2
+
+
+@cache
+def clock_of(url: str) -> Clock:
+    """Return the clock of the store at a URL. All clients in this process share its measurements."""
+    return Clock()
 
 
 def skew_text(skew_s: float) -> str:

@@ -58,7 +58,7 @@ from fogactors.coord.base import (
     Recorded,
     done_channel,
 )
-from fogactors.coord.clock import Clock
+from fogactors.coord.clock import Clock, clock_of
 from fogactors.coord.flows import FlowStore
 from fogactors.coord.history import RedisHistory
 from fogactors.coord.letters import LetterIndex
@@ -95,9 +95,6 @@ POLL_S: Final = 1.0
 SILENCE_S: Final = 3.0
 """Seconds without even an answer to a ping, after which a listener has lost the store."""
 
-_CLOCKS: Final[dict[str, Clock]] = {}
-"""By URL. All clients in this process share a measurement."""
-
 
 class RedisCoord:
     """A client of the store. Implements `Coord`, which describes the methods.
@@ -124,7 +121,7 @@ class RedisCoord:
         self.limits = RedisLimits(self._run)
         self.steps = RedisSteps(self._run)
         self.history = RedisHistory(self._run)
-        self._clock = _CLOCKS.setdefault(url, Clock())
+        self._clock = clock_of(url)
 
     async def open(self, timeout: float = 10.0) -> None:
         self._closed = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from functools import partial
@@ -19,7 +20,7 @@ from fogactors.bus.base import Delivery
 from fogactors.bus.hosts import parse_hosts
 from fogactors.calls import from_json, to_json
 from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, AttemptStart, BeatWriter, Claim, Lease, Notices, Recorded
-from fogactors.coord.clock import Clock
+from fogactors.coord.clock import clock_of
 from fogactors.coord.flows import FlowStore
 from fogactors.coord.history import History
 from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
@@ -70,7 +71,7 @@ class ServedCoord:
         self.schedules = cast("ScheduleStore", _Part(self, "schedules", ScheduleStore))
         self.limits = cast("Limits", _Part(self, "limits", Limits))
         self.steps = cast("Steps", _Part(self, "steps", Steps))
-        self.clock = Clock(is_shared=True)  # the broker listens on this machine alone
+        self.clock = clock_of(url)
 
     async def open(self, timeout: float = 10.0) -> None:
         self._is_closed = False
@@ -109,7 +110,7 @@ class ServedCoord:
         """Call a method of the store. Raises `CoordError`, and `MessageTooLarge`."""
         with anyio.move_on_after(ANSWER_S):  # the wait for a connection included
             client = await self._connected()
-            request = StoreCall(method, Raw(to_json(arguments)))
+            request, asked = StoreCall(method, Raw(to_json(arguments))), self.clock.steady()
             try:
                 answer = await client.call(STORE, request, returns=StoreAnswer, timeout=ANSWER_S)
             except MessageTooLarge:
@@ -121,6 +122,9 @@ class ServedCoord:
             if answer.error:
                 kind = getattr(errors, answer.error, CoordError)
                 raise kind(answer.text)
+            if method == "check_writable":
+                # Earlier versions send no time, but they listen only on loopback and so share this machine's clock.
+                self.clock.measured(answer.now or time.time(), asked)
             return from_json(answer.value, returns)
         raise CoordUnavailable(f"{method}: the store did not answer within {ANSWER_S:g} s")
 

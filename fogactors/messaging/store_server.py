@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
@@ -75,6 +76,8 @@ class StoreAnswer(Struct, frozen=True, omit_defaults=True):
     value: Raw = Raw(b"null")
     error: str = ""
     text: str = ""
+    now: float | None = None
+    """The store's Unix time, in the reply to `check_writable`."""
 
 
 def notice_key(channel: str) -> str:
@@ -119,7 +122,7 @@ async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[
         if not call.method.startswith("limits."):  # they wait for the disk themselves, where a crash could matter
             with suppress(CoordError):  # a full disk stops only those that write
                 await store.saved()  # or somebody could learn what a crash takes back
-        return StoreAnswer(Raw(to_json(value)))
+        return StoreAnswer(Raw(to_json(value)), now=time.time() if call.method == "check_writable" else None)
 
     def relay(channel: str, payload: str) -> None:
         session.bus.send(REPLIES, notice_key(channel), Message(payload.encode(), type="notice", persistent=False))

@@ -56,6 +56,7 @@ class Times:
             assert asked_s - RIGHT_S <= took_s <= asked_s + 3 * busy_s + RIGHT_S, self.all
 
 
+@pytest.mark.also_up
 async def test_tasks_keep_their_times_on_nodes_whose_clocks_are_wrong(fog: Fog, skewed):
     executors = []
     for skew in SKEWS:
