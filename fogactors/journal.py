@@ -459,6 +459,7 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
             _add_priorities(connection)
         connection.execute(_HISTORY)
         connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA temp_store = MEMORY")  # A read-only container has no temporary directory.
         connection.execute(f"PRAGMA synchronous = {sync}")
         broken = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         if broken != "ok":

@@ -9,7 +9,8 @@ RUN set -eu \
  && /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir \
         -c /tmp/fogactors/constraints.txt "$(echo /tmp/fogactors/fogactors-*.whl)[web]" \
  && rm -rf /tmp/fogactors \
- && mkdir -p /srv/fogactors
+ && mkdir -p /srv/fogactors \
+ && install -d -o 10001 -g 10001 -m 0700 /data
 
 ENV PATH=/opt/fogactors/bin:${PATH} \
     PYTHONUNBUFFERED=1 \
