@@ -10,7 +10,7 @@ import anyio
 
 from fogactors import Event, Service, use
 
-shop = Service("shop")
+shop = Service("example-shop")
 
 
 @dataclass
