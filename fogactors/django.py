@@ -16,7 +16,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -42,7 +41,7 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from msgspec import Raw, Struct
 
 from fogactors import Context, RetryPolicy, Service, messages, use
-from fogactors.app.settings import Settings, load, with_urls
+from fogactors.app.settings import Settings
 from fogactors.calls import brief, error_info, from_json, to_json
 from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
@@ -183,8 +182,7 @@ class Site(Face[States]):
         return f"service {self.service.name}"
 
     async def _open_states(self) -> AsyncIterator[States]:
-        urls = with_urls(os.environ, bus=self.service.url, coord=self.service.store)
-        settings = load(None, urls, default_ok=True)
+        settings = await self.service.settings()
         store = make_store(settings.coord.url, f"{settings.node.name}-{self.service.name}-django")
         try:
             yield States(store, settings)

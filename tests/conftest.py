@@ -1,5 +1,7 @@
 """What all tests need."""
 
+import secrets
+
 import pytest
 
 
@@ -9,5 +11,15 @@ def folders(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(tmp_path_factory.mktemp("runtime")))
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        patch.setenv("XDG_RUNTIME_DIR", str(tmp_path_factory.mktemp("run")))
         patch.delenv("FOGACTORS_URL", raising=False)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def separate_links(tmp_path_factory):
+    """Keep the links to one test's `fogactors up`, which outlive it, from affecting later tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FOGACTORS_RUNTIME_DIR", str(tmp_path_factory.getbasetemp() / f"links-{secrets.token_hex(8)}"))
         yield

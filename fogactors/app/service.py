@@ -14,8 +14,8 @@
             handle = await charge.submit("order-7", 1250)
             print(await handle.result(timeout=10))
 
-`fogactors worker shop.jobs:shop` runs them. Where `[bus] url` is `memory://`, as it is by default, they run in the
-process that submits them.
+`fogactors worker shop.jobs:shop` runs them. A service that has no broker configured and has never used
+`fogactors up` runs them in the submitting process, in memory.
 
 Modules of tasks import this, and worker processes import those: so all that needs a connection is imported late.
 """
@@ -37,12 +37,15 @@ from collections.abc import (
     Iterable,
     Iterator,
     Mapping,
+    Sequence,
 )
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from importlib import import_module
+from inspect import currentframe
+from pathlib import Path
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
@@ -51,7 +54,14 @@ from anyio.lowlevel import RunVar
 from msgspec.structs import replace
 
 from fogactors.calls import Function
-from fogactors.errors import ConfigError, CoordUnavailable, ScheduleError, TaskDefinitionError, TopologyMismatch
+from fogactors.errors import (
+    BusError,
+    ConfigError,
+    CoordUnavailable,
+    ScheduleError,
+    TaskDefinitionError,
+    TopologyMismatch,
+)
 from fogactors.tasks.conversation import correlation_id
 from fogactors.tasks.frames import is_worker_process
 from fogactors.tasks.handle import Handle
@@ -108,12 +118,14 @@ class Link:
 
     Attributes:
         drain: lets what runs in this process come to its end; `None` where workers are elsewhere.
+        check: raises an error if the connection must not accept new work.
     """
 
     submitter: Submitter
     session: Session
     schedules: ScheduleClient
     drain: Callable[[], Awaitable[None]] | None = None
+    check: Callable[[], None] = lambda: None
 
 
 @dataclass(slots=True)
@@ -172,23 +184,33 @@ class _Host:
     """A process that runs workers. `stack` closes what its tasks connect, `settings` name its broker and store."""
 
     stack: AsyncExitStack
-    settings: Settings | None
+    settings: Settings
+    services: Sequence[Service]
+    config: Path | None
 
 
 _host: Final[RunVar[_Host | None]] = RunVar("fogactors host of services")
+_remote_hosts: Final[list[_Host]] = []
+"""The hosts whose broker is reachable from any event loop, including the one that `blocking` starts."""
 
 
 @asynccontextmanager
-async def connecting_by_themselves(settings: Settings | None = None) -> AsyncGenerator[None]:
+async def connecting_by_themselves(
+    settings: Settings, services: Sequence[Service], config: Path | None
+) -> AsyncGenerator[None]:
     """Connect each service at its first use, and close all of them on leaving. For a worker, whose tasks may submit
     others.
 
     Args:
-        settings: of the process, if it has the broker of all its services inside; otherwise each service looks for its
-            own.
+        settings: The settings of the process. Services that have no other broker use them too.
+        services: The services that the process runs.
+        config: The configuration file, if it is not the default one.
     """
     async with AsyncExitStack() as stack:
-        _host.set(_Host(stack, settings))
+        _host.set(host := _Host(stack, settings, services, config))
+        if not settings.bus.is_embedded:
+            _remote_hosts.append(host)
+            stack.callback(_remote_hosts.remove, host)
         try:
             yield
         finally:
@@ -207,8 +229,8 @@ class Service:
     Args:
         name: lower-case letters, digits, `-` and `_`, at most 50. Submitters and workers must use the same.
         url: of the broker, `amqp://user:password@host1,host2/%2Ffog`; by default what `actors.toml` and the variables
-            `FOGACTORS_BUS__URL` and `FOGACTORS_URL` say, and without them `memory://`: everything happens in this
-            process.
+            `FOGACTORS_BUS__URL` and `FOGACTORS_URL` say. Without them the service uses its `fogactors up`, or runs in
+            this process if it has never had one. `memory://` always selects this process.
         store: of Redis, `redis://user:password@host/0`, likewise; `FOGACTORS_COORD__URL`.
 
     Attributes:
@@ -231,6 +253,7 @@ class Service:
         self._resources: list[Resource[Any]] = []
         self._connections: RunVar[_Connection] = RunVar(f"fogactors service {name}")
         self._home: asyncio.AbstractEventLoop | None = None
+        self._origin = _caller_directory()
 
     def __repr__(self) -> str:
         return f"<Service {self.name}>"
@@ -304,7 +327,7 @@ class Service:
         """Return its schedules, to add, list, run, pause and remove them at run time."""
         from fogactors.app.schedules import Schedules
 
-        return Schedules(self, self._run)
+        return Schedules(self, self._send)
 
     def on(
         self,
@@ -375,11 +398,6 @@ class Service:
             return function
 
         return define if fn is None else define(fn)
-
-    @property
-    def is_bound(self) -> bool:
-        """Return whether the code names its broker."""
-        return self.url is not None and not self.url.startswith("memory:")
 
     @property
     def has_messaging(self) -> bool:
@@ -525,11 +543,49 @@ class Service:
             raise ConfigError(f"service {self.name} is not connected; use it inside of `async with`, or its `blocking`")
         return here.link
 
+    async def _send(self, function: Callable[[Link], Awaitable[T]]) -> T:
+        """Call `function` as `_run` does, for an operation that creates work."""
+
+        def checked(link: Link) -> Awaitable[T]:
+            link.check()
+            return function(link)
+
+        return await self._run(checked)
+
+    async def settings(self) -> Settings:
+        """Return the settings that the service connects with. Raises the same errors as `discover`."""
+        from fogactors.app.settings import load, with_urls
+
+        host = _host.get(None) or next(iter(_remote_hosts), None)
+        if host is not None and self in host.services:
+            return host.settings
+        env = with_urls(os.environ, bus=self.url, coord=self.store)
+        settings = await self.discover(load(host and host.config, env, default_ok=True))
+        return host.settings if host is not None and settings.bus.is_embedded else settings
+
+    async def discover(self, settings: Settings) -> Settings:
+        """Return `settings` with the URL of the service's `fogactors up`, if it has one and no broker is configured.
+
+        Raises:
+            BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
+            ConfigError: The instance belongs to another user.
+        """
+        from fogactors.app.discovery import attach, find_for_client, remember, with_instance
+
+        if not settings.is_unconfigured:
+            remember(self.name, settings.bus.url)
+        elif link := find_for_client(self.name, self._origin):
+            instance = await attach(link, self.name, settings.bus.boot_wait_s)
+            host = _host.get(None)
+            if host is not None and host.settings.bus.is_embedded and instance.pid == os.getpid():
+                return host.settings
+            return with_instance(settings, instance.url)
+        return settings
+
     @asynccontextmanager
     async def _connect(self) -> AsyncGenerator[Link]:
-        from fogactors.app.found import with_worker
+        from fogactors.app.in_process import Fallback, report_unfinished
         from fogactors.app.program import Program, tiers_of
-        from fogactors.app.settings import load, with_urls
         from fogactors.core import Events
         from fogactors.messaging.embedded import embedded_broker
         from fogactors.messaging.facts import log_event
@@ -543,13 +599,8 @@ class Service:
             raise ConfigError(
                 f"a task in a worker process cannot submit tasks of service {self.name}; define it without process=True"
             )
-        host = _host.get(None)
-        if host is None or host.settings is None or self.is_bound:
-            settings = load(None, with_urls(os.environ, bus=self.url, coord=self.store), default_ok=True)
-            settings = await with_worker(settings, self.name, has_tasks=bool(self.registry.names()))
-            is_alone = settings.bus.is_embedded
-        else:
-            settings, is_alone = host.settings, False
+        settings, is_hosted = await self.settings(), _host.get(None) is not None
+        is_alone = settings.bus.is_embedded and not is_hosted
         bus, routes, who = settings.bus, self.routes(settings), f"{settings.node.name}-{self.name}"
         program: Program | None = None
         async with AsyncExitStack() as stack:
@@ -562,7 +613,7 @@ class Service:
                 )
             coord = make_store(settings.coord.url, who)
             stack.push_async_callback(close_store, coord)
-            if settings.coord.url.startswith("amqp"):  # only the broker of `fogactors up` has a store
+            if is_up := settings.coord.url.startswith("amqp"):  # only the broker of `fogactors up` has a store
                 with suppress(CoordUnavailable):
                     await coord.check_writable()
             session = await stack.enter_async_context(
@@ -573,6 +624,8 @@ class Service:
                 await serving.enter_async_context(self.serving(session))
             if self.registry.names() and (missing := await session.prepare(routes.topology, routes.queues)):
                 raise TopologyMismatch(f"service {self.name}: {missing}")
+            if is_up and not is_hosted and self.registry.names():
+                await _warn_without_worker(session, routes)
             submitter = Submitter(
                 session.bus,
                 coord,
@@ -596,13 +649,13 @@ class Service:
             async def drain() -> None:
                 await program.drain()
                 await serving.aclose()
-                depths = embedded_broker(bus.url).depths()
-                if left := sum(depths[queue].ready for queue in routes.queues if queue in depths):
-                    text = "service %s: %d tasks have not run; they are in this process only, and end with it"
-                    _log.warning(text, self.name, left)
+                groups = [(each.group, each.pattern) for each in self._subscriptions]
+                await report_unfinished(embedded_broker(bus.url), coord, routes, groups)
 
+            _log.warning("service %s runs in memory and is not durable; use `fogactors up` to keep its work", self.name)
+            check = Fallback(self.name, self._origin).check if settings.is_unconfigured else lambda: None
             with self.at_home():
-                yield Link(submitter, session, ScheduleClient(coord), drain)
+                yield Link(submitter, session, ScheduleClient(coord), drain, check)
 
     # -- for workers
 
@@ -666,7 +719,7 @@ class Service:
             return submission.handle(self)
         definition = cast("TaskDef[..., R]", task)  # the submitter refuses anything else
         self._check(definition)
-        handle = await self._run(lambda link: link.submitter.submit(definition, *args, **kwargs))
+        handle = await self._send(lambda link: link.submitter.submit(definition, *args, **kwargs))
         return handle.of(self)
 
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
@@ -679,7 +732,7 @@ class Service:
             ConfigError: the service is not connected.
         """
         checked = (call for call in calls if self._check(call.task))
-        return [handle.of(self) for handle in await self._run(lambda link: link.submitter.submit_many(checked))]
+        return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
 
     def _check(self, task: TaskDef[..., Any]) -> bool:
         """Refuse a task of another service, whose workers would never see it."""
@@ -721,7 +774,7 @@ class Service:
         async def make(link: Link) -> Submission[R]:
             return link.submitter.submission(flow)
 
-        return await self._run(make)
+        return await self._send(make)
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
         """Ask the store about a flow, for its `FlowHandle`."""
@@ -751,7 +804,7 @@ class Service:
                     here.events = await here.stack.enter_async_context(EventBus(link.session, source=self.name))
             return await here.events.publish(event_type, data)
 
-        return await self._run(publish)
+        return await self._send(publish)
 
     async def _call(self, service: str, request: Any, *, timeout: float, returns: Any) -> Any:
         from fogactors.messaging.rpc_client import RPCClient
@@ -819,6 +872,22 @@ async def _wait_open(session: Session) -> None:
     """Wait until a lost connection is back, as a publish does."""
     with anyio.move_on_after(CONNECT_S):
         await session.bus.wait_open()
+
+
+async def _warn_without_worker(session: Session, routes: ServiceRoutes) -> None:
+    with suppress(BusError):
+        for queue in routes.queues:
+            if (await session.bus.inspect(queue)).consumers:
+                return
+        _log.warning("service %s has no worker; its tasks stay queued until `fogactors worker` starts", routes.service)
+
+
+def _caller_directory() -> Path:
+    """Return the directory of the nearest calling module other than this one."""
+    frame = currentframe()
+    while frame is not None and frame.f_globals is globals():
+        frame = frame.f_back
+    return Path(frame.f_globals.get("__file__") or "" if frame else "").parent
 
 
 def _is_flow(given: object) -> bool:

@@ -331,6 +331,11 @@ DEFAULT_USERS: Final = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UpSettings:
+    password: Secret = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ShutdownSettings:
     budget_s: Seconds = 30.0
 
@@ -361,6 +366,7 @@ class Settings:
     probe: ProbeSettings = ProbeSettings()
     metrics: MetricsSettings = MetricsSettings()
     history: HistoryConfig = field(default_factory=HistoryConfig)
+    up: UpSettings = UpSettings()
     console: ConsoleSettings = ConsoleSettings()
     console_users: tuple[ConsoleUserSettings, ...] = ()
     cluster: ClusterSettings = field(default_factory=ClusterSettings)
@@ -384,6 +390,11 @@ class Settings:
                     yield from _items(dotted(table.name, row.name), row, without="name")
             elif table.name != "provenance":
                 yield from _items(table.name, getattr(self, table.name))
+
+    @property
+    def is_unconfigured(self) -> bool:
+        """Whether the broker is `memory://` by default, or from a copy of the sample file, rather than by choice."""
+        return self.bus.url == self.coord.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
 
     def source(self, key: str) -> str:
         """Return where the value of a dotted key comes from."""

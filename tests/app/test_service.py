@@ -116,7 +116,7 @@ async def test_what_a_task_raises_is_in_the_log_with_its_traceback(caplog):
     async with shop:
         handle = await attempts.submit()
         await handle.result(timeout=10)
-    (record,) = caplog.records
+    (record,) = (each for each in caplog.records if each.name == "fogactors.tasks")
     assert "ConnectionError: not yet; again in" in record.message
     assert 'raise ConnectionError("not yet")' in record.message
 
@@ -264,7 +264,7 @@ async def test_a_service_does_not_take_the_task_of_another_one():
             await other.submit(shout, "fog")
 
 
-async def test_tasks_that_end_with_the_process_are_told_of(caplog: pytest.LogCaptureFixture):
+async def test_queued_tasks_are_reported_at_exit(caplog: pytest.LogCaptureFixture):
     slow = Service("slow")
 
     @slow.task(name="wait")
@@ -273,7 +273,34 @@ async def test_tasks_that_end_with_the_process_are_told_of(caplog: pytest.LogCap
 
     async with slow:
         await slow.submit_many(wait.call() for _ in range(20))
-    assert re.search(r"service slow: \d+ tasks have not run; they are in this process only", caplog.text)
+    assert re.search(r"service slow has unfinished work that is lost .*: task wait \(\d+\)", caplog.text)
+
+
+async def test_delayed_tasks_are_reported_at_exit_unless_cancelled(caplog: pytest.LogCaptureFixture):
+    async with shop:
+        handles = [await shout.options(delay_s=600).submit("fog") for _ in range(3)]
+        await handles[0].cancel()
+    assert caplog.messages[-1].endswith(f"is lost when this process exits: task {shout.name} (2)")
+
+
+async def test_event_awaiting_retry_is_reported_at_exit(caplog: pytest.LogCaptureFixture):
+    audit, failed = Service("audit"), anyio.Event()
+
+    @audit.on("order.*", retry=100)
+    async def record(event: object) -> None:
+        failed.set()
+        raise ConnectionError
+
+    async with audit:
+        await audit.publish("order.paid")
+        await failed.wait()
+    assert caplog.messages[-1].endswith("is lost when this process exits: event order.* (1)")
+
+
+async def test_in_memory_service_logs_one_durability_warning(caplog: pytest.LogCaptureFixture):
+    async with shop:
+        await (await shout.submit("fog")).result(timeout=10)
+    assert caplog.messages == ["service shop runs in memory and is not durable; use `fogactors up` to keep its work"]
 
 
 async def test_a_copy_of_a_handle_is_its_id():

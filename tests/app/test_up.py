@@ -7,7 +7,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from fogactors.app.found import data_folder, find, runtime_file
+from fogactors.app.discovery import data_directory
 from fogactors.errors import ConfigError
 from tests.app.test_cli import start, wait_for, wait_line
 
@@ -169,11 +168,10 @@ def test_a_task_outlives_the_command_that_submitted_it():
 
 
 @pytest.mark.usefixtures("up")
-def test_a_program_submits_to_the_worker_of_its_service(here: Path):
+def test_program_submits_to_separate_worker(here: Path):
     (here / "shop.py").write_text(SHOP)
-    assert "ran in this process" in run("shop.py")
     with running("worker", "shop:shop", until="worker-shop is up"):
-        assert "ran in another process" in run("shop.py")
+        assert run("shop.py") == "ran in another process\n"
 
 
 def test_its_workers_come_back_after_a_restart(up: subprocess.Popen[str], here: Path):
@@ -182,16 +180,11 @@ def test_its_workers_come_back_after_a_restart(up: subprocess.Popen[str], here: 
         up.terminate()
         up.communicate(timeout=20)
         with running("up", "--no-live", "--memory", until="up is up"):
-            deadline = time.monotonic() + 20
-            # Until the worker is there, the command runs the task itself.
-            while fog("submit", "--service", "shop:shop", "process") != f"{worker.pid}\n":
-                assert time.monotonic() < deadline, "the worker did not come back"
+            assert fog("submit", "--service", "shop:shop", "process") == f"{worker.pid}\n"
 
 
-def test_a_second_one_leaves_the_first_to_be_found(up: subprocess.Popen[str]):
-    with running("up", "--no-live", "--memory", until=f"commands find process {up.pid}"):
-        pass
-    assert "tier-executor-light" in fog("ping")
+def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Popen[str]):
+    assert f"already running in this directory as process {up.pid}" in fog("up", "--memory")
 
 
 # -- with the workers of services
@@ -238,7 +231,7 @@ def test_two_services_of_one_name_are_refused(here: Path):
 def test_a_service_with_a_broker_of_its_own_is_refused(here: Path):
     (here / "shop.py").write_text(SHOP.replace('Service("shop")', 'Service("shop", url="amqp://rabbitmq1")'))
     assert fog("up", "shop:shop") == (
-        "fogactors: service shop names its own broker in its code; run `fogactors worker` for it\n"
+        "fogactors: service shop names its own broker with url=; remove that argument, or run `fogactors worker`\n"
     )
 
 
@@ -306,18 +299,8 @@ def test_data_that_cannot_be_written_is_one_line_with_the_way_out(data: Path):
 def test_a_user_without_a_home_folder_is_told_the_way_out(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("XDG_DATA_HOME")
     monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError))
-    with pytest.raises(ConfigError, match="no home folder"):
-        data_folder()
-
-
-def test_fogactors_url_reaches_an_up_of_another_runtime_folder(
-    shop: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch, here: Path
-):
-    found = find()
-    assert found is not None
-    monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", str(here / "nobody"))
-    monkeypatch.setenv("FOGACTORS_URL", found.url)
-    assert fog("submit", "--service", "shop:shop", "process") == f"{shop.pid}\n"
+    with pytest.raises(ConfigError, match="no home directory"):
+        data_directory()
 
 
 def test_it_has_a_broker_of_its_own_whatever_clients_use(here: Path, monkeypatch: pytest.MonkeyPatch):
@@ -326,12 +309,7 @@ def test_it_has_a_broker_of_its_own_whatever_clients_use(here: Path, monkeypatch
         pass
 
 
-def test_one_that_was_killed_is_not_found(up: subprocess.Popen[str]):
-    found = find()
-    assert found is not None
-    assert found.pid == up.pid
-    assert runtime_file().stat().st_mode & 0o077 == 0
+def test_commands_report_a_killed_instance(up: subprocess.Popen[str]):
     up.kill()
     up.wait()
-    assert find() is None
-    assert "no `fogactors up` runs" in fog("ping")
+    assert "this project uses `fogactors up`, which is not running" in fog("ping")

@@ -10,7 +10,7 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.app.found import Running, find, runtime_file
+from fogactors.app.instance import Instance, running_instance
 from tests.app.test_cli import start, wait_line
 from tests.support.cache import CONSTRAINTS, cached, environment
 
@@ -47,12 +47,13 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(folder))
         # It takes the password of the last one, and the clients' own tests log in as guest.
-        runtime_file().touch(mode=0o600)
-        runtime_file().write_bytes(msgspec.json.encode(Running("amqp://guest:guest@127.0.0.1", 0)))
-        process = start("up", "--no-live", "--data", str(folder / "data"))
+        path = folder / "data/up.json"
+        path.parent.mkdir()
+        path.write_bytes(msgspec.json.encode(Instance("amqp://guest:guest@127.0.0.1", 0)))
+        process = start("up", "--no-live", "--data", str(path.parent))
         try:
             wait_line(process, "up is up")
-            running = find()
+            running = running_instance(path)
             assert running is not None
             yield f"{running.url}//"
         finally:

@@ -13,6 +13,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.app.test_up import running
 from tests.integration.fog import Command, Services
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.support.cache import cached, environment
@@ -123,6 +124,16 @@ def test_a_site_without_a_broker_runs_its_tasks_itself(site: Site):
     assert "OK" in site.run(*CHECKS)
 
 
+def test_task_state_is_stored_in_a_discovered_up(site: Site, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(site.folder)
+    monkeypatch.delenv("FOGACTORS_RUNTIME_DIR")
+    for name in ("XDG_STATE_HOME", "XDG_RUNTIME_DIR"):
+        monkeypatch.setenv(name, str(site.folder))
+    with running("up", "--memory", until="up is up"):
+        task_id = site.shell("print(charge.enqueue('a', 100).id)").split()[0]
+        assert site.shell(f"print(charge.get_result({task_id!r}).status)").startswith("READY")
+
+
 @pytest.mark.services
 @pytest.mark.asyncio
 async def test_workers_run_the_tasks_of_a_site(site: Site, services: Services):
@@ -154,7 +165,7 @@ def test_what_is_wrong_is_said_in_one_line(site: Site):
         "charge.using(backend='typo')",
     )
     tries = "".join(f"try: {each}\nexcept Exception as error: print(error)\n" for each in mistakes)
-    mails, retries, typo = site.shell(f"\n{tries}").splitlines()
+    mails, retries, typo, _durability_warning = site.shell(f"\n{tries}").splitlines()
     assert mails == "there is no tier 'mails'; there are: light, medium, heavy"
     assert retries == "OPTIONS of TASKS['patient']: Object contains unknown field `retries`"
     assert typo.startswith("Could not find backend 'fogactors.django.FogBackend'")

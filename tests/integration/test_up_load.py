@@ -11,7 +11,7 @@ import anyio
 import psutil
 import pytest
 
-from fogactors.app.found import Running, find
+from fogactors.app.instance import Instance, running_instance
 from fogactors.messaging import RPCClient, RPCServer
 from tests.app.test_cli import start, wait_line
 from tests.integration.fog import Services, submitting
@@ -24,11 +24,11 @@ GROWTH_MB = 20
 
 
 @pytest.fixture
-def up(tmp_path: Path) -> Iterator[Running]:
+def up(tmp_path: Path) -> Iterator[Instance]:
     process = start("up", "--no-live", "--data", str(tmp_path / "data"), "-i", nap.module)
     try:
         wait_line(process, "up is up")
-        found = find()
+        found = running_instance(tmp_path / "data/up.json")
         assert found is not None
         yield found
     finally:
@@ -36,7 +36,7 @@ def up(tmp_path: Path) -> Iterator[Running]:
         process.communicate()
 
 
-async def test_a_hundred_calls_run_at_once(up: Running):
+async def test_a_hundred_calls_run_at_once(up: Instance):
     async with RPCServer(up.url, "slow", concurrency=100) as server, RPCClient(up.url) as client:
 
         @server.handler
@@ -57,7 +57,7 @@ async def test_a_hundred_calls_run_at_once(up: Running):
         assert min([await burst() for _ in range(5)]) < 0.5
 
 
-async def test_many_delayed_tasks_are_on_disk_and_hold_up_no_short_one(up: Running):
+async def test_many_delayed_tasks_are_on_disk_and_hold_up_no_short_one(up: Instance):
     rng, memory = random.Random(8), psutil.Process(up.pid).memory_info
     async with submitting(Services(up.url, "", up.url)) as submitter:
         await all_on_time(await submit_short(submitter, 1.0), 1.0)  # so that all is imported and connected

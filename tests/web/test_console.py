@@ -16,7 +16,7 @@ import pytest
 import pytest_asyncio
 from msgspec import Raw
 
-from fogactors.app.found import Running
+from fogactors.app.instance import Instance
 from fogactors.app.web.actions import ACTIONS
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
@@ -84,7 +84,7 @@ class Up:
         self.process = self.fog.start("up", "app:shop", "--data", "data", "--sync", "normal", **settings)
         await self.process.line("worker-shop is up")
         self.url = (await self.process.line("the console is at")).split()[-1]
-        broker = msgspec.json.decode((folder / "up.json").read_bytes(), type=Running).url
+        broker = msgspec.json.decode((folder / "up.json").read_bytes(), type=Instance).url
         self.services = Services(broker, "", broker)
 
     async def submit(self, task, *arguments):

@@ -20,6 +20,7 @@ _COMMANDS: Final = {
     "demo": "demo:demo",
     "up": "serve:up",
     "backup": "serve:backup",
+    "forget": "listen:forget",
     "migrate": "migrate:migrate",
     "run": "serve:run",
     "worker": "serve:worker",

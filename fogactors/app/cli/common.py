@@ -11,13 +11,15 @@ from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, NoReturn, ParamSpec
 
+import anyio
 import msgspec
 import typer
 
 from fogactors.app import boot
-from fogactors.app.found import with_found
+from fogactors.app.discovery import attach, find_for_command, not_running, remember, with_instance
+from fogactors.app.instance import running_instance
 from fogactors.app.settings import URL_VARIABLE, Settings, load, with_urls
-from fogactors.errors import ConfigError
+from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.text import printable, printable_json
 
 P = ParamSpec("P")
@@ -69,8 +71,12 @@ def load_settings(
 
 def remote_settings(imports: list[str] | None = None) -> Settings:
     """Load settings as `load_settings` does, for a command that asks a broker: the one that they name, or that of the
-    `fogactors up` of this user. Raises `ConfigError`."""
-    settings = with_found(load_settings(imports))
+    project's `fogactors up`. Raises `ConfigError`, and `BusUnavailable` if that instance is stopped."""
+    settings = load_settings(imports)
+    if settings.is_unconfigured and (link := find_for_command()):
+        if (instance := running_instance(link)) is None:
+            raise BusUnavailable(not_running(link))
+        return with_instance(settings, instance.url)
     if settings.bus.is_embedded:
         raise ConfigError(
             "there is no broker to ask: [bus] url is memory://, and no `fogactors up` runs; start one, or name a "
@@ -83,21 +89,29 @@ def checked_settings(
     imports: list[str] | None = None,
     urls: Mapping[str, str | None] | None = None,
     *,
-    find: bool = False,
     is_client: bool = True,
 ) -> Settings:
-    """Load settings as `load_settings` does, and raise `ConfigError` for the errors that `fogactors check` finds.
-
-    `find`: without a broker in the settings, use the `fogactors up` of this user.
-    """
+    """Load settings as `load_settings` does, and raise `ConfigError` for the errors that `fogactors check` finds."""
     from fogactors.app.check import check  # imports all roles, which other commands do not need
 
     settings = load_settings(imports, urls, is_client=is_client)
-    settings = with_found(settings) if find else settings
     errors = [finding for finding in check(settings) if finding.level == "error"]
     if errors:
         more = f" (and {len(errors) - 1} more; see `fogactors check`)" if len(errors) > 1 else ""
         raise ConfigError(f"{errors[0].key}: {errors[0].text}{more}")
+    return settings
+
+
+def with_discovered(settings: Settings, service: str = "") -> Settings:
+    """Return settings that use `fogactors up` if no broker is configured, waiting up to `[bus] boot_wait_s` for it.
+
+    Raises:
+        BusUnavailable: The instance that this project or `service` uses is not running.
+    """
+    if settings.is_unconfigured and (link := find_for_command(service)):
+        return with_instance(settings, anyio.run(attach, link, service, settings.bus.boot_wait_s).url)
+    if service:
+        remember(service, settings.bus.url)
     return settings
 
 

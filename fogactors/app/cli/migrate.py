@@ -14,7 +14,8 @@ from msgspec import structs
 
 from fogactors import errors
 from fogactors.app.cli.common import Json, in_loop, load_settings, print_json, print_line, say
-from fogactors.app.found import data_folder, find
+from fogactors.app.discovery import data_directory, find_for_command
+from fogactors.app.instance import running_instance
 from fogactors.app.migrate import MIGRATION, Moved, Step, take_step
 from fogactors.app.services import Embedded
 from fogactors.app.settings import Settings, with_tls
@@ -80,7 +81,8 @@ async def migrate(
 @asynccontextmanager
 async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[Take]:
     """Provide a function that takes a step: in the `fogactors up` that runs, or else here, with its data."""
-    running = find() if data is None else None
+    link = find_for_command() if data is None else None
+    running = link and running_instance(link)
     if running is not None:
         if parse_hosts(to).hosts == parse_hosts(running.url).hosts:
             raise ConfigError("--to names the `fogactors up` itself; name the new broker")
@@ -97,7 +99,7 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
 
             yield call
         return
-    folder = data or data_folder()
+    folder = data or data_directory()
     if not (folder / NAME).is_file():
         raise ConfigError(f"no `fogactors up` runs, and {folder} has no data of one")
     inside = replace(settings, bus=replace(settings.bus, url=MEMORY), coord=replace(settings.coord, url=MEMORY))

@@ -2,26 +2,36 @@
 
 from __future__ import annotations
 
-import secrets
+import shutil
 import sys
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Literal, cast
-from urllib.parse import urlsplit
 
 import anyio
 import typer
 
 from fogactors.app.boot import Stopping, notify_ready
-from fogactors.app.cli.common import Imports, Json, checked_settings, print_json, print_line, say
+from fogactors.app.cli.common import (
+    Imports,
+    Json,
+    checked_settings,
+    print_json,
+    print_line,
+    say,
+    state,
+    with_discovered,
+)
 from fogactors.app.cli.common import run as run_main
+from fogactors.app.cli.listen import Endpoint, listening, parse_address
 from fogactors.app.cli.unit import OPTION, unit_file
 from fogactors.app.container import memory_limit_mb, narrow
-from fogactors.app.found import data_folder, found_at, last, reaching, runtime_file
+from fogactors.app.discovery import data_directory, memory_directory, with_instance
+from fogactors.app.instance import INSTANCE_FILE, running_instance
 from fogactors.app.program import Program
 from fogactors.app.service import Service, connecting_by_themselves, find_service
 from fogactors.app.services import Embedded
@@ -58,7 +68,7 @@ def run(
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""
         raise ConfigError(f"there is no role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
-    settings = checked_settings(imports, find=not ROLES[role].runs_broker)
+    settings = checked_settings(imports)
     tiers = _tiers(settings, tier)
     if role == "tier-executor" and tier is None:
         names = ", ".join(each.name for each in settings.tiers)
@@ -67,10 +77,12 @@ def run(
         raise ConfigError("[metrics] port is 0: name the port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
     if role == CONSOLE and (problem := _no_console(settings)):
         raise ConfigError(problem)
+    service = find_service(settings.tasks.service) if role == "tier-executor" and settings.tasks.service else None
+    if not ROLES[role].runs_broker:
+        settings = with_discovered(settings, service.name if service else "")
     _check_reached(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
-    named = settings.tasks.service if role == "tier-executor" else ""
-    run_main(lambda: _serve(settings, roles, tiers, role, find_service(named) if named else None, show=False))
+    run_main(lambda: _serve(settings, roles, tiers, role, service, show=False))
 
 
 def worker(
@@ -91,8 +103,8 @@ def worker(
 ) -> None:
     """Run the tasks, events and calls of a service until SIGTERM or SIGINT, then drain."""
     found = find_service(service)
-    settings = checked_settings(urls={"bus": found.url, "coord": found.store}, find=True)
-    settings = _with_slots(settings, concurrency)
+    settings = checked_settings(urls={"bus": found.url, "coord": found.store})
+    settings = _with_slots(with_discovered(settings, found.name), concurrency)
     _check_reached(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
     run_main(lambda: _serve(settings, roles, _tiers(settings, tier), f"worker-{found.name}", found, show=False))
@@ -111,14 +123,16 @@ def up(
     imports: Imports = None,
     data: Annotated[
         Path | None,
-        typer.Option(
-            "--data", metavar="DIR", help="Keep messages and results here, not in ~/.local/share/fogactors/up."
-        ),
+        typer.Option("--data", metavar="DIR", help="The data directory; by default the one this project last used."),
     ] = None,
     memory: Annotated[bool, typer.Option("--memory", help="Keep them in memory; they are lost at the end.")] = False,
     sync: Annotated[
         Sync, typer.Option("--sync", help="With `full` they survive a power cut, with `normal` a crash.")
     ] = "full",
+    listen: Annotated[
+        str | None,
+        typer.Option("--listen", metavar="HOST:PORT", help="The broker's address; by default a port on 127.0.0.1."),
+    ] = None,
     no_live: Annotated[bool, typer.Option("--no-live", help="Log lines instead of the live display.")] = False,
     service_file: Annotated[
         bool, typer.Option(OPTION, help="Print a unit file, with which systemd runs this command, and exit.")
@@ -128,8 +142,9 @@ def up(
     found = [find_service(each) for each in dict.fromkeys(services or ())]
     _check_services(found)
     settings = checked_settings(imports, is_client=False)
-    if (data is not None or memory) and not settings.bus.is_embedded:
-        raise ConfigError("--data and --memory are for the broker of this process, and [bus] url names another one")
+    address = None if listen is None else parse_address(listen)
+    if (data is not None or memory or address) and not settings.bus.is_embedded:
+        raise ConfigError("--data, --memory and --listen apply to the embedded broker, but [bus] url names another one")
     if data is not None and memory:
         raise ConfigError("--data and --memory contradict each other; give one of them")
     tiers = _tiers(settings, tier)
@@ -142,12 +157,14 @@ def up(
     default_registry.import_modules(settings.tasks.modules)
     # An executor that knows no task would only hold up those of others.
     roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
-    keeps = settings.bus.is_embedded and not memory
     show = not no_live and sys.stdout.isatty()
 
     async def main() -> int:
-        async with _journal(data, sync) if keeps else nullcontext() as journal:
-            return await _serve(settings, roles, tiers, "up", others=found, show=show, journal=journal)
+        if not settings.bus.is_embedded:
+            return await _serve(settings, roles, tiers, "up", others=found, show=show)
+        async with _without_data() if memory else _with_data(data, found, sync) as (directory, journal):
+            endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
+            return await _serve(settings, roles, tiers, "up", others=found, show=show, journal=journal, at=endpoint)
 
     run_main(main)
 
@@ -167,8 +184,10 @@ def _check_services(services: Sequence[Service]) -> None:
     for each in services:
         if names.count(each.name) > 1:
             raise ConfigError(f"two services are named {each.name}; they would take each other's tasks")
-        if each.is_bound:
-            raise ConfigError(f"service {each.name} names its own broker in its code; run `fogactors worker` for it")
+        if each.url is not None:
+            raise ConfigError(
+                f"service {each.name} names its own broker with url=; remove that argument, or run `fogactors worker`"
+            )
 
 
 def backup(
@@ -178,6 +197,8 @@ def backup(
 ) -> None:
     """Copy the data of `fogactors up`, also while it runs."""
     size = copy(data, target)
+    with suppress(FileNotFoundError):
+        shutil.copy(data / INSTANCE_FILE, target)  # A restored instance keeps its URL.
     if json:
         print_json({"target": str(target), "bytes": size})
     else:
@@ -185,18 +206,29 @@ def backup(
 
 
 @asynccontextmanager
-async def _journal(folder: Path | None, sync: Sync) -> AsyncGenerator[Journal]:
-    """Open the journal of a folder, by default of this user's."""
+async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
+    """Yield the directory for the instance file of `--memory`, and no journal."""
+    directory = memory_directory()
+    if other := running_instance(directory / INSTANCE_FILE):
+        raise ConfigError(f"`fogactors up --memory` is already running in this directory as process {other.pid}")
+    yield directory, None
+
+
+@asynccontextmanager
+async def _with_data(
+    folder: Path | None, services: Sequence[Service], sync: Sync
+) -> AsyncGenerator[tuple[Path, Journal]]:
+    """Yield the data directory, by default the project's, and its open journal."""
     async with AsyncExitStack() as stack:
         try:
-            folder = folder or data_folder()
+            folder = folder or data_directory([each.name for each in services])
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
             raise ConfigError(f"{error}; use --data DIR, or --memory to keep nothing") from error
         if journal.set_aside is not None:
             say(f"the journal was damaged; it is {journal.set_aside} now, and a new one begins")
         say(f"its data is in {folder}")
-        yield journal
+        yield folder, journal
 
 
 def _with_slots(settings: Settings, slots: int | None) -> Settings:
@@ -225,12 +257,14 @@ async def _serve(
     others: Sequence[Service] = (),
     show: bool,
     journal: Journal | None = None,
+    at: Endpoint | None = None,
 ) -> int:
     if "tier-executor" in roles:
         largest = [tier for tier in settings.tiers if tiers is None or tier.name in tiers][-1]
         if text := narrow(largest.name, largest.memory_mb, memory_limit_mb()):
             print(f"fogactors: {text}", file=sys.stderr)
-    for each in filter(None, (service, *others)):
+    hosted = list(filter(None, (service, *others)))
+    for each in hosted:
         each.schedules.declared(settings.schedules)  # an invalid one is refused before any task starts
     events = Events()
     log = Log(settings.log.level, settings.log.format, node=settings.node.name, role=name)
@@ -240,13 +274,12 @@ async def _serve(
     broker = any(ROLES[role].runs_broker for role in roles)
     # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
-    is_broker = name == "up" and settings.bus.is_embedded
     stopping = Stopping(budget_s, None if broker else events)
     async with anyio.create_task_group() as beside:
         beside.start_soon(stopping.watch_signals)
         with probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health:
             async with (
-                connecting_by_themselves(settings if name == "up" else None),
+                connecting_by_themselves(settings, hosted, state.config),
                 service.resources(stopping.event) if service else nullcontext(),
                 Program.start(
                     settings,
@@ -265,7 +298,7 @@ async def _serve(
                     is_reached=name == "up",
                 ) as program,
                 _messaging(service, program) if service else nullcontext(),
-                _reached_by_others(program, others) if is_broker else nullcontext(settings) as reached,
+                _reached_by_others(program, at, others) if at else nullcontext(settings) as reached,
                 _console(program, reached, name) if name in ("up", CONSOLE) else nullcontext(),
                 _working(program, others, stopping.event),
             ):
@@ -290,7 +323,7 @@ def _needs(service: Service | None) -> tuple[str, ...]:
 
 
 async def _declare(program: Program, service: Service) -> None:
-    """Make the queues of a service before its worker says that it is up: programs look for them."""
+    """Declare a service's queues before its worker reports that it is up, for clients that may not declare them."""
     bus = program.services.bus("declare", max_body=program.settings.bus.max_body_bytes)
     try:
         with suppress(BusError):  # its executors do the same, as soon as they can
@@ -314,8 +347,8 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
     # The broker is up already: it must not wait for the resources of a service.
     with suppress(StoppedAtBoot), service.at_home():
         async with service.resources(stop), _messaging(service, program):
-            await _declare(program, service)  # also without tasks: programs find the service by its queues
             if service.registry.names():
+                await _declare(program, service)
                 await program.add(service.routes(program.settings), service.registry)
                 await service.start_scheduler(program)
             say(f"worker-{service.name} is up")
@@ -339,8 +372,10 @@ async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]
 
 
 @asynccontextmanager
-async def _reached_by_others(program: Program, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
-    """Serve the broker and the store of this process to others on this machine. Yields settings that reach them."""
+async def _reached_by_others(
+    program: Program, endpoint: Endpoint, workers: Sequence[Service]
+) -> AsyncGenerator[Settings]:
+    """Serve the broker and the store of this process to other processes. Yields settings that reach them."""
     from fogactors.app.migrate import serving_migration  # here, because no other command needs them
     from fogactors.app.queues import serving_queues
     from fogactors.messaging.store_server import serving_store
@@ -351,22 +386,11 @@ async def _reached_by_others(program: Program, workers: Sequence[Service]) -> As
         serving_store(session, services.store),
         serving_migration(session, program.settings, services.broker, services.store),
         serving_queues(session, services.broker),
-        _listening(services) as url,
+        listening(services.broker, endpoint, [each.name for each in workers]) as url,
     ):
-        at = url.rpartition("@")[2]
-        with ExitStack() as stack:
-            found = f"commands of this user find it, and other programs its URL in {runtime_file()}"
-            try:
-                other = stack.enter_context(found_at(url))
-            except (OSError, ConfigError) as error:
-                found = f"but no command finds it: {error}"
-            else:
-                if other is not None:
-                    found = f"but commands find process {other.pid}, which was first"
-            say(f"listening on {at}; {found}")
-            if not workers:
-                say("next, in another terminal: fogactors worker MODULE:NAME")
-            yield reaching(program.settings, url)
+        if not workers:
+            say("next, in another terminal: fogactors worker MODULE:NAME")
+        yield with_instance(program.settings, url)
 
 
 def _no_console(settings: Settings) -> str:
@@ -390,25 +414,6 @@ async def _console(program: Program, settings: Settings, name: str) -> AsyncGene
         say(f"the console is at {url}")
         program.links["console"] = url
         yield
-
-
-@asynccontextmanager
-async def _listening(services: Embedded) -> AsyncGenerator[str]:
-    """Listen where the last process did, if that is possible. Yields the URL."""
-    from fogactors.bus.server import serve
-
-    before = last()
-    parts = urlsplit(before.url if before else "")
-    password = parts.password or secrets.token_urlsafe(24)
-    async with AsyncExitStack() as stack:
-        try:
-            host, port = await stack.enter_async_context(
-                serve(services.broker, password=password, port=parts.port or 0)
-            )
-        except OSError:  # somebody else has the port now, and may have been told the password there
-            password = secrets.token_urlsafe(24)
-            host, port = await stack.enter_async_context(serve(services.broker, password=password))
-        yield f"amqp://up:{password}@{host}:{port}"
 
 
 async def _until_stopped(program: Program, events: Events, stopping: Stopping, name: str, *, show: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import Annotated, Any
 
 import anyio
@@ -20,11 +21,13 @@ from fogactors.app.cli.common import (
     print_json,
     print_line,
     say,
+    state,
     task_arguments,
+    with_discovered,
 )
 from fogactors.app.cli.common import run as run_main
 from fogactors.app.program import Program
-from fogactors.app.service import Service, find_service
+from fogactors.app.service import Service, connecting_by_themselves, find_service
 from fogactors.app.settings import Settings
 from fogactors.core import Events
 from fogactors.errors import ConfigError
@@ -59,7 +62,9 @@ def submit(
     """Submit a task and print its result.
 
     Exits 1 when the task fails."""
-    settings = checked_settings(imports, find=True)
+    found = find_service(service) if service else None
+    settings = checked_settings(imports, {"bus": found.url, "coord": found.store} if found else None)
+    settings = anyio.run(found.discover, settings) if found else with_discovered(settings)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(
             "[bus] url is memory://, so the task would end with this command; --no-wait needs a `fogactors up` or a "
@@ -70,11 +75,10 @@ def submit(
     default_registry.import_modules(settings.tasks.modules)
     given = {"priority": priority, "tier": tier, "idempotency_key": key}
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
-    if service is not None:
-        found = find_service(service)
+    if found is not None:
         definition = found.registry.get(_full_name(found, name)).options(**options)
         args_, kwargs = definition.decode_args(raw)
-        run_main(lambda: _submit_to(found, definition, args_, kwargs, wait_s, json))
+        run_main(lambda: _submit_to(settings, found, definition, args_, kwargs, wait_s, json))
     elif name in default_registry.names() or settings.bus.is_embedded:
         definition = default_registry.get(name).options(**options)
         args_, kwargs = definition.decode_args(raw)  # refused before it is submitted
@@ -92,6 +96,7 @@ def _full_name(service: Service, name: str) -> str:
 
 
 async def _submit_to(
+    settings: Settings,
     service: Service,
     task: TaskDef[..., Any],
     args: tuple[Any, ...],
@@ -99,7 +104,8 @@ async def _submit_to(
     wait_s: float | None,
     json: bool,
 ) -> int:
-    async with service:
+    hosting = nullcontext() if settings.bus.is_embedded else connecting_by_themselves(settings, [service], state.config)
+    async with hosting, service:
         handle = await service.submit(task, *args, **kwargs)
         if wait_s is None:
             return _print_id(handle, json)

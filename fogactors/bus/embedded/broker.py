@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import count
@@ -288,6 +288,12 @@ class MemoryBroker:
         """Return the message that a queue delivers next; `None` if there is none in memory."""
         queue = self._queues.get(name)
         return queue.head if isinstance(queue, MemoryQueue) else None
+
+    def undelivered(self) -> Iterator[tuple[str, str, Message]]:
+        """Yield each queued message that is in memory, preceded by its queue and its routing key."""
+        for name, queue in self._queues.items():
+            if isinstance(queue, MemoryQueue):
+                yield from ((name, stored.key, stored.message) for stored in queue.in_memory())
 
     def consumers(self) -> list[tuple[str, str]]:
         """Return the queue and the name of the connection of each subscription."""

@@ -182,10 +182,14 @@ class ReadyList:
             del self._on_disk[priority]
             self._forget_if_empty(priority)
 
+    def in_memory(self) -> Iterator[Stored]:
+        """Yield the messages that are in memory."""
+        for messages in (self._returned, *self._priorities):
+            yield from messages
+
     def ids(self) -> Iterator[int]:
         """Yield the id of each message."""
-        for messages in (self._returned, *self._priorities):
-            yield from (each.id for each in messages)
+        yield from (each.id for each in self.in_memory())
         for ids in self._on_disk.values():
             yield from ids
 
@@ -583,6 +587,10 @@ class MemoryQueue:
         """
         head = None if self._policy.message_ttl_ms is None else self._ready.peek()
         return None if head is None else head.expires
+
+    def in_memory(self) -> Iterator[Stored]:
+        """Yield the undelivered messages that are in memory."""
+        return self._ready.in_memory()
 
     @property
     def head(self) -> Message | None:

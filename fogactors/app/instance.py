@@ -1,0 +1,106 @@
+"""The instance file of `fogactors up`, which holds its address and password.
+
+The file is `up.json` in the data directory. The process keeps it locked while it accepts connections, so clients can
+tell a stopped instance from a running one without sending the password to whichever program now owns the port.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from fogactors.errors import ConfigError
+from fogactors.journal import lock
+
+INSTANCE_FILE: Final = "up.json"
+
+
+class Instance(Struct, frozen=True):
+    """The contents of an instance file.
+
+    Attributes:
+        url: The URL of the broker and the store, including the password.
+        pid: The ID of the process that wrote the file.
+        project: The directory in which that process was started.
+    """
+
+    url: str
+    pid: int
+    project: str = ""
+
+
+@contextmanager
+def publishing(path: Path, instance: Instance) -> Generator[None]:
+    """Replace an instance file atomically, and keep it locked until the block exits.
+
+    Raises:
+        OSError: The file cannot be written.
+        ConfigError: The platform has no file locks.
+    """
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    draft = draft_of(path)
+    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        try:
+            lock(file)
+            file.write(msgspec.json.encode(instance))
+            file.flush()
+            os.fsync(file.fileno())
+            replace_durably(draft, path)
+        finally:
+            draft.unlink(missing_ok=True)
+        yield
+
+
+def read_instance(path: Path) -> Instance | None:
+    """Return the contents of an instance file, or `None` if it is missing or unreadable."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode(path.read_bytes(), type=Instance)
+    return None
+
+
+def running_instance(path: Path) -> Instance | None:
+    """Return the contents of an instance file, or `None` unless the instance is running.
+
+    Args:
+        path: The file, or a symbolic link to it.
+
+    Raises:
+        ConfigError: The file cannot be read, or belongs to another user and therefore cannot be trusted.
+    """
+    try:
+        with path.open("rb") as file:
+            if {path.lstat().st_uid, os.fstat(file.fileno()).st_uid} != {os.geteuid()}:
+                raise PermissionError
+            return None if lock(file, shared=True) else msgspec.json.decode(file.read(), type=Instance)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except PermissionError:
+        raise ConfigError(
+            f"{path} refers to another user's `fogactors up`; run this program as that user, or set FOGACTORS_URL to "
+            "the URL in that file"
+        ) from None
+    except (OSError, msgspec.MsgspecError) as error:
+        raise ConfigError(f"cannot read the address of `fogactors up` from {path}: {error}") from error
+
+
+def draft_of(path: Path) -> Path:
+    """Return an unused path in the same directory, for `replace_durably`."""
+    return path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+
+
+def replace_durably(draft: Path, path: Path) -> None:
+    """Rename `draft` to `path` so that the change survives a power cut."""
+    draft.replace(path)
+    directory = os.open(path.parent, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # Some network file systems cannot sync a directory.
+            os.fsync(directory)
+    finally:
+        os.close(directory)

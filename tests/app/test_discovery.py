@@ -1,0 +1,185 @@
+"""Discovery rules, tested on real instance files and links. test_up_address.py covers the running processes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
+from pathlib import Path
+
+import anyio
+import pytest
+
+from fogactors import Service
+from fogactors.app import discovery
+from fogactors.app.instance import Instance, publishing
+from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.journal import NAME
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Provide a new user with the projects `shop` and `blog`. The working directory is `shop`."""
+    for name in ("FOGACTORS_RUNTIME_DIR", "XDG_DATA_HOME", "XDG_STATE_HOME", "XDG_RUNTIME_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
+    for name in ("shop/src", "blog"):
+        (tmp_path / name).mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "shop")
+    monkeypatch.syspath_prepend(tmp_path / "bin")
+    return tmp_path
+
+
+@contextmanager
+def instance(project: Path, *services: str, data: Path | None = None) -> Iterator[str]:
+    """Publish and register an instance as `fogactors up` does. Yield its URL."""
+    with chdir(project):
+        data = data or discovery.data_directory(services)
+    url = f"amqp://up:{data.name}@127.0.0.1:1"
+    with publishing(data / "up.json", Instance(url, os.getpid(), str(project))):
+        (data / NAME).touch()
+        with chdir(project):
+            discovery.register(data / "up.json", services)
+        yield url
+
+
+def stopped_instance(project: Path, *services: str, data: Path | None = None) -> str:
+    with instance(project, *services, data=data) as url:
+        return url
+
+
+def service_in(directory: Path, name: str = "shop") -> Service:
+    """Return a service that is defined by a module in this directory."""
+    return eval("Service(name)", {"Service": Service, "name": name, "__file__": str(directory / "jobs.py")})  # noqa: S307
+
+
+def client_url(directory: Path, name: str = "shop") -> str:
+    return anyio.run(service_in(directory, name).settings).bus.url
+
+
+def test_client_raises_while_its_instance_is_stopped(home: Path):
+    stopped_instance(home / "shop", "shop")
+    with pytest.raises(BusUnavailable, match=f"not running .* start it in {home / 'shop'}, or run `fogactors forget"):
+        client_url(home / "shop")
+
+
+def test_client_raises_while_the_data_volume_is_missing(home: Path):
+    stopped_instance(home / "shop", "shop", data=home / "volume")
+    shutil.rmtree(home / "volume")
+    with pytest.raises(BusUnavailable):
+        client_url(home / "shop")
+
+
+@pytest.mark.asyncio
+async def test_client_waits_for_a_restart(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "30")
+    url = stopped_instance(home / "shop", "shop")
+
+    async def restart() -> None:
+        await anyio.wait_all_tasks_blocked()
+        with instance(home / "shop", "shop"):
+            await anyio.sleep_forever()
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(restart)
+        assert (await service_in(home / "shop").settings()).bus.url == url
+        tasks.cancel_scope.cancel()
+
+
+def test_client_finds_instance_regardless_of_environment(home: Path, monkeypatch: pytest.MonkeyPatch):
+    with instance(home / "shop", "shop") as url, chdir("/"):
+        monkeypatch.setenv("HOME", "/nonexistent")
+        assert client_url(home / "shop/src") == url
+
+
+def test_client_installed_elsewhere_finds_instance_by_name(home: Path, caplog: pytest.LogCaptureFixture):
+    with instance(home / "shop", "shop") as url, chdir(home / "blog"):
+        assert client_url(home / "blog") == url
+    assert f"of another directory, {home / 'shop'}" in caplog.text
+
+
+def test_client_of_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPatch):
+    with instance(home / "shop", "shop"):
+        monkeypatch.setattr(os, "geteuid", lambda: 54321)
+        with pytest.raises(ConfigError, match=r"another user's .* FOGACTORS_URL"):
+            client_url(home / "shop")
+
+
+def test_new_service_stays_with_its_projects_instance(home: Path):
+    with instance(home / "shop", "shop") as url:
+        assert client_url(home / "shop", "web") == url
+    with pytest.raises(BusUnavailable):
+        client_url(home / "shop", "web")
+
+
+def test_use_through_a_configured_url_is_remembered(home: Path, monkeypatch: pytest.MonkeyPatch):
+    with instance(home / "shop") as url, monkeypatch.context() as patch:
+        patch.setenv("FOGACTORS_URL", url)
+        client_url(home / "shop")
+    with pytest.raises(BusUnavailable):
+        client_url(home / "shop")
+
+
+@pytest.mark.parametrize("project", ["blog", "."])
+def test_unrelated_instance_is_ignored(home: Path, project: str):
+    with instance(home / project, "blog"):
+        assert client_url(home / "shop") == "memory://"
+
+
+def test_explicit_memory_url_skips_discovery(home: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("FOGACTORS_URL", "memory://")
+    with instance(home / "shop", "shop"):
+        assert client_url(home / "shop") == "memory://"
+
+
+@pytest.mark.asyncio
+async def test_in_memory_client_rejects_work_once_up_starts(home: Path):
+    async with service_in(home / "shop") as shop:
+        with instance(home / "shop", "shop"), pytest.raises(ConfigError, match="restart this process"):
+            await shop.publish("order.paid")
+
+
+def test_projects_with_one_service_name_stay_separate(home: Path):
+    with instance(home / "shop", "app") as shop, instance(home / "blog", "app") as blog:
+        assert client_url(home / "shop", "app") == shop != blog == client_url(home / "blog", "app")
+
+
+def test_projects_keep_their_data_in_any_start_order(home: Path):
+    shop, blog = stopped_instance(home / "shop"), stopped_instance(home / "blog")
+    assert stopped_instance(home / "blog") == blog != shop == stopped_instance(home / "shop")
+
+
+def test_moved_project_keeps_its_data(home: Path):
+    url = stopped_instance(home / "blog")
+    assert stopped_instance((home / "blog").rename(home / "moved")) == url
+
+
+def test_new_release_directory_keeps_the_services_data(home: Path):
+    assert stopped_instance(home / "shop", "shop") == stopped_instance(home / "blog", "shop")
+
+
+def test_second_instance_does_not_take_running_services(home: Path):
+    with instance(home / "shop", "shop") as first, instance(home / "shop", "shop", data=home / "other"):
+        assert client_url(home / "shop") == first
+
+
+def test_changing_the_data_directory_warns_about_queued_tasks(home: Path):
+    stopped_instance(home / "shop", "shop", data=home / "old")
+    assert discovery.register(home / "new/up.json", []) == [
+        f"service shop previously used {home / 'old'}; tasks queued there are not moved"
+    ]
+
+
+@pytest.mark.parametrize(("directory", "services"), [("shop", []), ("blog", ["shop"])])
+def test_forgotten_service_runs_in_memory(home: Path, directory: str, services: list[str]):
+    stopped_instance(home / "shop", "shop")
+    with chdir(home / directory):
+        discovery.forget(services)
+    assert client_url(home / "shop") == "memory://"
+
+
+def test_running_instance_cannot_be_forgotten(home: Path):
+    with instance(home / "shop", "shop"), pytest.raises(ConfigError, match="still running"):
+        discovery.forget([])
