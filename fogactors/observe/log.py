@@ -69,9 +69,9 @@ class Log:
         self._written: deque[object] = deque(maxlen=16)
         self._outages: dict[str, _Outage] = {}
 
-    def attach(self, events: Events) -> Callable[[], None]:
-        """Write each of these events from now on. Return the function that ends it."""
-        return events.subscribe(self._hear, self._may_write)
+    def attach(self, events: Events, *, exclude: tuple[type, ...] = ()) -> Callable[[], None]:
+        """Log all future events except those of the types in `exclude`. Return a function that detaches the log."""
+        return events.subscribe(self._hear, lambda kind: kind not in exclude and self._may_write(kind))
 
     def show_logs(self) -> None:
         """Write what tasks log with `logging` between the events, unless the program has configured logging itself."""

@@ -16,7 +16,7 @@ import pytest
 
 from fogactors.app.cli import main
 from fogactors.app.demo.job import File, Found, Job, JobRun, Ledger, Row, scan
-from fogactors.app.demo.work import Digest, compression, digest, tokens
+from fogactors.app.demo.work import Digest, Unparsable, compression, digest, tokens
 from fogactors.app.program import Program
 from fogactors.app.settings import ProbeSettings, Settings
 from fogactors.app.workers import worker_tree
@@ -97,7 +97,8 @@ def test_every_file_and_kind_once(fogactors, folder, tmp_path):
 def test_summary_as_json(fogactors, folder):
     code, stdout, stderr = fogactors("demo", folder, "--json")
     summary = json.loads(stdout)
-    assert (code, stderr) == (0, "")
+    assert code == 0
+    assert all(" of 9 done, 0 failed" in line for line in stderr.splitlines())  # A slow run prints its progress.
     picked = ("files", "tasks", "recorded", "succeeded", "failed", "lost", "not_run", "left_out")
     assert [summary[key] for key in picked] == [4, 9, 9, 9, 0, 0, 0, 4]
     groups = {(group["tier"], group["priority"]): group["count"] for group in summary["groups"]}
@@ -115,21 +116,31 @@ def test_a_file_that_cannot_be_read_is_a_failure_and_no_loss(fogactors, folder, 
         return found
 
     monkeypatch.setattr(sys.modules["fogactors.app.cli.demo"], "scan", scan_then_lose)
-    code, stdout, _ = fogactors("demo", folder, "--out", out)
+    code, stdout, stderr = fogactors("demo", folder, "--out", out)
     failed = [row for row in rows_of(out) if row["state"] == "failed"]
     assert sorted(row["kind"] for row in failed) == ["compression", "digest", "tokens"]
     assert {(row["path"], row["error"]["type"]) for row in failed} == {("a.py", "FileNotFoundError")}
     assert code == 0
     assert "6 succeeded, 3 failed, 0 lost" in stdout
     assert "failed: digest of a.py: FileNotFoundError" in stdout
+    assert "Traceback" not in stderr
 
 
-def test_source_that_is_not_python(fogactors, folder):
+def test_unparsable_source_is_a_result(fogactors, folder):
     (folder / "bad.py").write_bytes(b"# coding: no-such-codec\n")
-    code, stdout, _ = fogactors("demo", folder)
+    code, stdout, stderr = fogactors("demo", folder)
     assert code == 0
-    assert "failed: tokens of bad.py: SyntaxError" in stdout
-    assert "11 succeeded, 1 failed, 0 lost" in stdout
+    assert "1 source file is not valid Python:\n  bad.py: unknown encoding: no-such-codec\n" in stdout
+    assert "12 succeeded, 0 failed, 0 lost" in stdout
+    assert "bad.py" not in stderr
+
+
+@pytest.mark.parametrize(
+    "source", [b"x = (\n", b"if x:\n    a\n  b\n", b"\xff\n", b"x\ny\n'\xff'\n", b"# coding: hex\nx\n", b"(\n\0"]
+)
+def test_tokenizer_errors_are_returned_as_unparsable(tmp_path, source):
+    (tmp_path / "bad.py").write_bytes(source)
+    assert isinstance(tokens(tmp_path / "bad.py"), Unparsable)
 
 
 def test_a_name_that_is_not_utf8(fogactors, folder):

@@ -34,6 +34,7 @@ from fogactors.observe.console import live
 from fogactors.observe.log import Log
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.roles import WORK
+from fogactors.tasks.events import TaskDeadLettered
 from fogactors.text import printable
 
 EXIT_LOST: Final = 1
@@ -86,9 +87,10 @@ async def _demo(
     board.attach(events)
     console = make_console(stderr=True)  # so that the report can be piped
     show = not no_live and console.is_interactive
-    log = Log("error" if show else "warning", settings.log.format, node=settings.node.name, role="demo")
+    log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
+    log = Log("error" if show else "warning", log_format, node=settings.node.name, role="demo")
     if not show:
-        log.attach(events)
+        log.attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
     stopping = Stopping(settings.shutdown.budget_s, events)
     tiers = tuple(tier.name for tier in settings.tiers)
     embedded = settings.bus.is_embedded
@@ -165,6 +167,8 @@ def _summary(ledger: Ledger, *, seconds: float, stopped: bool, tiers: tuple[str,
         "recorded": ledger.recorded,
         "succeeded": ledger.recorded - ledger.failed,
         "failed": ledger.failed,
+        "first_failures": msgspec.to_builtins(ledger.failures),
+        "unparsable": ledger.source.unparsable,
         "lost": 0 if stopped else missing,
         "not_run": missing if stopped else 0,
         "stopped": stopped,
@@ -210,6 +214,7 @@ def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tie
         (largest, largest.row_count),
         (densest, densest.row_count),
         (f"{source.files:,} source files: {lines}", source.files),
+        (_unparsable(ledger), source.unparsable),
         (groups, groups.row_count),
     ):
         if is_there:
@@ -223,7 +228,16 @@ def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tie
     ends = f"{figures['succeeded']:,} succeeded, {figures['failed']:,} failed, {figures['lost']:,} lost"
     if figures["stopped"]:
         ends += f", {figures['not_run']:,} not run"
-    console.print(ends, style="bold red" if ledger.missing else "bold green")
+    console.print(ends, style="bold red" if ledger.missing else "bold yellow" if ledger.failed else "bold green")
+
+
+def _unparsable(ledger: Ledger) -> Text:
+    count = ledger.source.unparsable
+    lines = [f"{count:,} source {'file is' if count == 1 else 'files are'} not valid Python:"]
+    lines += [printable(f"  {path}: {reason}") for path, reason in sorted(ledger.unparsable)]
+    if rest := count - len(ledger.unparsable):
+        lines.append(f"  and {rest:,} more; --out writes all of them")
+    return Text("\n".join(lines))
 
 
 def _print_failures(console: Console, ledger: Ledger) -> None:
@@ -233,7 +247,7 @@ def _print_failures(console: Console, ledger: Ledger) -> None:
         why = f"{row.error.type}: {row.error.message}" if row.error is not None else row.state
         line = Text(f"{row.state}: ", style="yellow")
         line.append(printable(f"{row.kind} of {row.path}: {why.partition(chr(10))[0]}"), style="default")
-        console.print(line)
+        console.print(line, soft_wrap=True)
     rest = ledger.failed - len(ledger.failures)
     if rest:
         console.print(f"and {rest:,} more; --out writes all of them")

@@ -17,7 +17,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from fogactors.app.demo import work
-from fogactors.app.demo.work import Compression, Digest, Tokens
+from fogactors.app.demo.work import Compression, Digest, Tokens, Unparsable
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, ResultTimeout, TaskArgumentError
 from fogactors.messages import PRIORITIES, ErrorInfo, Priority, TaskState
 from fogactors.observe.snapshot import Progress
@@ -184,6 +184,7 @@ class _Source:
     lines: int = 0
     code_lines: int = 0
     tokens: int = 0
+    unparsable: int = 0
 
 
 class Ledger:
@@ -205,6 +206,8 @@ class Ledger:
         self.densest: list[tuple[float, str, Compression]] = []
         """A heap of the best ratio, the path and all figures."""
         self.source = _Source()
+        self.unparsable: list[tuple[str, str]] = []
+        """The path and reason of the first few unparsable source files."""
 
     @property
     def missing(self) -> int:
@@ -216,7 +219,7 @@ class Ledger:
         for index, file in enumerate(self.found.files):
             yield from (Job(index, file, kind) for kind in _KINDS if self._open[index] & _bit(kind))
 
-    def record(self, job: Job, row: Row, value: Digest | Compression | Tokens | None) -> None:
+    def record(self, job: Job, row: Row, value: Digest | Compression | Tokens | Unparsable | None) -> None:
         """Enter a result. Raises `ValueError` for a second result of a task, and for one of an unexpected task."""
         if not self._open[job.index] & _bit(job.kind):
             raise ValueError(f"there is no open entry for {job.kind} of {row.path}")
@@ -243,6 +246,10 @@ class Ledger:
                 self.source.lines += value.lines
                 self.source.code_lines += value.code_lines
                 self.source.tokens += value.tokens
+            case Unparsable():
+                self.source.unparsable += 1
+                if len(self.unparsable) < _TOP:
+                    self.unparsable.append((row.path, value.reason))
             case _:
                 pass
 

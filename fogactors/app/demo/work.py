@@ -51,7 +51,7 @@ class Compression(Struct, frozen=True):
     bz2_ratio: float
 
 
-class Tokens(Struct, frozen=True):
+class Tokens(Struct, frozen=True, tag="tokens"):
     """Counts of Python source. `code_lines` have more than a comment."""
 
     lines: int
@@ -60,6 +60,12 @@ class Tokens(Struct, frozen=True):
     names: int
     strings: int
     tokens: int
+
+
+class Unparsable(Struct, frozen=True, tag="unparsable"):
+    """The result for a source file that is not valid Python. The standard library's test suite has several."""
+
+    reason: str
 
 
 @task(name="demo.digest", tier="light")
@@ -89,11 +95,17 @@ def _ratio(size: int, compressed: int) -> float:
 
 
 @task(name="demo.tokens", tier="heavy", cpu=True)
-def tokens(path: Path) -> Tokens:
-    """Count the tokens of a source file, in a process: this Python code would block the event loop.
+def tokens(path: Path) -> Tokens | Unparsable:
+    """Count the tokens of a source file, in a process: this Python code would block the event loop."""
+    try:
+        return _count_tokens(path)
+    except (SyntaxError, tokenize.TokenError) as error:
+        return Unparsable(error.args[0].replace(f" for {str(path)!r}", ""))
+    except (UnicodeError, LookupError) as error:  # The declared encoding is wrong, or is not a text encoding.
+        return Unparsable(str(error))
 
-    Raises what `tokenize` raises for invalid Python.
-    """
+
+def _count_tokens(path: Path) -> Tokens:
     kinds = Counter[int]()
     code: set[int] = set()
     last = 0
