@@ -7,6 +7,7 @@ is enough to repeat a run.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import random
 import selectors
 from collections import Counter
@@ -145,7 +146,7 @@ class Partitioned:
                 raise CoordUnavailable("cut off")
             return await method(*args, **kwargs)
 
-        return call if asyncio.iscoroutinefunction(method) else method
+        return call if inspect.iscoroutinefunction(method) else method
 
 
 MOST_DELIVERIES = 7
