@@ -240,8 +240,12 @@ class Bus(Protocol):
         `AccessRefused`."""
         ...
 
-    async def declare(self, topology: Topology) -> None:
-        """Make the broker have this topology; what is there already is left as it is. Raises `TopologyMismatch`."""
+    async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
+        """Make the broker have this topology; what is there already is left as it is. Raises `TopologyMismatch`.
+
+        With `policies_as_arguments`, each queue's policy is sent as queue arguments. This works without the management
+        API, but the limits cannot be changed later.
+        """
         ...
 
     async def check(self, topology: Topology) -> list[str]:

@@ -167,7 +167,7 @@ class MemoryBus:
             return
         self._broker.delete_queue(queue)
 
-    async def declare(self, topology: Topology) -> None:
+    async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
         self._require()
         self._broker.declare(topology)
 

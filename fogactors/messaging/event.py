@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
-from datetime import datetime
-from typing import Final, Generic, TypeVar
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime
+from typing import Any, Final, Generic, TypeVar
+from uuid import uuid4
 
 from fogactors.errors import ConfigError
 from fogactors.wire.topology import EVENTS_PREFIX
@@ -33,14 +35,33 @@ class Event(Generic[T]):
         attempt: 1 at the first try to handle it.
     """
 
-    event_id: str
     event_type: str
-    timestamp: datetime
-    source: str
     data: T
+    event_id: str = field(default_factory=lambda: str(uuid4()))
+    timestamp: datetime = field(default_factory=lambda: datetime.now(UTC))
+    source: str = ""
     correlation_id: str | None = None
     causation_id: str | None = None
     attempt: int = 1
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the attributes as a dictionary, with the timestamp in ISO 8601 format."""
+        return {each.name: getattr(self, each.name) for each in fields(self)} | {
+            "timestamp": self.timestamp.isoformat()
+        }
+
+    @staticmethod
+    def from_dict(data: Mapping[str, Any]) -> Event[Any]:
+        """Create an event from the output of `to_dict`, ignoring unknown keys.
+
+        Raises:
+            TypeError: `event_type` or `data` is missing.
+            ValueError: The timestamp is invalid.
+        """
+        values = {each.name: data[each.name] for each in fields(Event) if each.name in data}
+        if "timestamp" in values:
+            values["timestamp"] = datetime.fromisoformat(values["timestamp"])
+        return Event(**values)
 
 
 def check_event_type(event_type: str) -> None:

@@ -220,7 +220,7 @@ class EventBus(Connected, EventBusOptions):
             message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
             await self.session.publish(self.exchange, event_type, message, mandatory=False, timeout=timeout)
         return Event(
-            id_, event_type, wire.timestamp, self.source, data, wire.correlation_id, causation_id=wire.causation_id
+            event_type, data, id_, wire.timestamp, self.source, wire.correlation_id, causation_id=wire.causation_id
         )
 
     async def subscribe(

@@ -16,6 +16,7 @@ default exchange, and so to every queue.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import math
 import re
@@ -142,6 +143,12 @@ class RPCServer(Connected, RPCServerOptions):
 
     def __repr__(self) -> str:
         return f"<RPCServer of {self.service}>"
+
+    def with_concurrency(self, concurrency: int) -> RPCServer:
+        """Return an unconnected copy with the same handler and another concurrency. Raises `ConfigError`."""
+        server = dataclasses.replace(self, concurrency=concurrency, prefetch=None)
+        server._handler = self._handler
+        return server
 
     def register_handler(self, fn: F, *, by_name: bool = False) -> F:
         """Let a function answer, plain or `async`; docs/messaging.md says which types it can have.

@@ -46,7 +46,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import Task, TaskResult
-from fogactors.messaging import work
+from fogactors.messaging import compat, work
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.stores import NO_STORE, Storeless, close_store, make_store
 from fogactors.tasks.client import Submitter
@@ -83,7 +83,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
 
 
 @dataclass(eq=False, repr=False)
-class QueueTask(Reporting, Generic[T]):
+class QueueTask(compat.Task, Reporting, Generic[T]):
     """A task as its handler sees it.
 
     Attributes:
@@ -96,19 +96,18 @@ class QueueTask(Reporting, Generic[T]):
         correlation_id: the conversation that the task belongs to.
     """
 
-    task_id: str
-    task_type: str
     data: T
     _: KW_ONLY
     queue: str = ""
-    priority: int = 5
-    retry_count: int = 0
-    max_retries: int = 0
     submitted: datetime
     correlation_id: str | None = None
 
+    # Unlike the plain record, a running task is compared by identity.
+    __eq__ = object.__eq__  # pyright: ignore[reportAssignmentType]
+    __hash__ = object.__hash__  # pyright: ignore[reportAssignmentType]
+
     def __post_init__(self) -> None:
-        super().__init__()
+        Reporting.__init__(self)
 
     def __repr__(self) -> str:
         return f"<QueueTask {self.task_type} {self.task_id}>"
@@ -536,13 +535,16 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
             text = f"task {task.name}: its data does not fit {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error
         given = QueueTask(
-            task.id,
             task.name,
             data,
+            task.id,
             queue=self._queue,
             priority=5 if task.level is None else task.level,
             retry_count=task.attempt - 1,
             max_retries=max(1, task.max_attempts) - 1,
+            timeout_seconds=task.time_limit,
+            created_at=task.created.timestamp(),
+            status=compat.TaskStatus.PROCESSING,
             submitted=task.created,
             correlation_id=task.correlation_id,
         )

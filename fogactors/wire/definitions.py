@@ -7,7 +7,7 @@ one policy, `fog.<queue>`, because RabbitMQ applies only one at a time.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from fogactors.wire.topology import Family, Policy, Queue, Topology
@@ -22,6 +22,35 @@ _KEYS: Final = (
     ("dead_letter_strategy", "dead-letter-strategy"),
     ("consumer_timeout_ms", "consumer-timeout"),
 )
+
+# Queue arguments that select a storage implementation, which a `Policy` does not describe.
+_WITHOUT_MEANING: Final = {
+    "x-queue-type",
+    "x-queue-mode",
+    "x-queue-version",
+    "x-queue-leader-locator",
+    "x-quorum-initial-group-size",
+    "x-initial-cluster-size",
+    "x-stream-max-segment-size-bytes",
+    "x-max-priority",
+}
+_NUMBERS: Final = {
+    "x-max-length": "max_length",
+    "x-message-ttl": "message_ttl_ms",
+    "x-expires": "expires_ms",
+    "x-delivery-limit": "delivery_limit",
+}
+_TEXTS: Final = {
+    "x-overflow": "overflow",
+    "x-dead-letter-exchange": "dead_letter_exchange",
+    "x-dead-letter-routing-key": "dead_letter_routing_key",
+    "x-dead-letter-strategy": "dead_letter_strategy",
+}
+
+_VALUES: Final = {
+    "x-overflow": ("drop-head", "reject-publish"),
+    "x-dead-letter-strategy": ("at-most-once", "at-least-once"),
+}
 
 
 def policy_name(queue: str) -> str:
@@ -39,6 +68,27 @@ def policy_definition(queue: Queue) -> dict[str, Any]:
     if policy.max_age_s is not None:
         found["max-age"] = f"{policy.max_age_s}s"
     return found
+
+
+def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
+    """Return the policy that is equivalent to the arguments of a queue declaration.
+
+    Raises:
+        NotImplementedError: An argument is unsupported.
+        ValueError: A value is invalid.
+    """
+    limits: dict[str, Any] = {}
+    for name, value in arguments.items():
+        if name in _WITHOUT_MEANING:
+            continue
+        kind, names = (int, _NUMBERS) if name in _NUMBERS else (str, _TEXTS)
+        if name not in names:
+            raise NotImplementedError(f"the argument {name} of queues")
+        known = _VALUES.get(name)
+        if not isinstance(value, kind) or isinstance(value, bool) or (known and value not in known):
+            raise ValueError(f"invalid arg '{name}': {value!r}")
+        limits[names[name]] = value
+    return Policy(**limits)
 
 
 def _policy(queue: Queue) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from fogactors.bus.base import (
 )
 from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueMissing, Unroutable
+from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 
 HEARTBEAT_S: Final = 30
@@ -354,7 +355,7 @@ class AmqpBus:
         async with self._channel(f"delete {queue}") as channel:
             await channel.call(commands.Queue.Delete(queue=queue))
 
-    async def declare(self, topology: Topology) -> None:
+    async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
         """Declare exchanges, queues and bindings. Their policies are set before, by `Management.apply_policies`."""
         async with self._channel("declare the topology") as channel:
             for exchange in topology.exchanges:
@@ -362,6 +363,8 @@ class AmqpBus:
                 await channel.call(declare, DECLARE_S)
             for queue in topology.queues:
                 arguments: dict[str, Any] = {"x-queue-type": queue.type}
+                if policies_as_arguments:
+                    arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
                 await channel.call(commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments), DECLARE_S)
             by_headers = {"amq.headers"} | {each.name for each in topology.exchanges if each.type == "headers"}
             for binding in topology.bindings:

@@ -27,6 +27,7 @@ from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.routing import Routes, headers_key
 from fogactors.bus.server.messages import header_of, read_message
 from fogactors.errors import AccessRefused, BusError, QueueFull, QueueMissing, TopologyMismatch, Unroutable
+from fogactors.wire.definitions import policy_from_arguments
 from fogactors.wire.topology import Binding, Exchange, Policy, Queue, Topology
 
 if TYPE_CHECKING:
@@ -40,35 +41,6 @@ AT_ONCE: Final = 100
 """Deliveries in one turn of the event loop to a consumer that settles nothing."""
 READ_S: Final = 0.002
 """How often to look whether a message has been read from disk."""
-
-# Arguments of queues that are about replicas, files and memory, of which there are none here.
-_WITHOUT_MEANING: Final = {
-    "x-queue-type",
-    "x-queue-mode",
-    "x-queue-version",
-    "x-queue-leader-locator",
-    "x-quorum-initial-group-size",
-    "x-initial-cluster-size",
-    "x-stream-max-segment-size-bytes",
-    "x-max-priority",
-}
-_NUMBERS: Final = {
-    "x-max-length": "max_length",
-    "x-message-ttl": "message_ttl_ms",
-    "x-expires": "expires_ms",
-    "x-delivery-limit": "delivery_limit",
-}
-_TEXTS: Final = {
-    "x-overflow": "overflow",
-    "x-dead-letter-exchange": "dead_letter_exchange",
-    "x-dead-letter-routing-key": "dead_letter_routing_key",
-    "x-dead-letter-strategy": "dead_letter_strategy",
-}
-
-_VALUES: Final = {
-    "x-overflow": ("drop-head", "reject-publish"),
-    "x-dead-letter-strategy": ("at-most-once", "at-least-once"),
-}
 
 F = TypeVar("F", bound=Frame)
 
@@ -580,15 +552,9 @@ def _offset(value: Any) -> int | Literal["first", "next"] | None:
 
 def _policy(arguments: dict[str, Any]) -> Policy:
     """Return the limits that the arguments of a queue state."""
-    limits: dict[str, Any] = {}
-    for name, value in arguments.items():
-        if name in _WITHOUT_MEANING:
-            continue
-        kind, names = (int, _NUMBERS) if name in _NUMBERS else (str, _TEXTS)
-        if name not in names:
-            raise Refused(540, f"NOT_IMPLEMENTED - the argument {name} of queues")
-        known = _VALUES.get(name)
-        if not isinstance(value, kind) or isinstance(value, bool) or (known and value not in known):
-            raise Refused(406, f"PRECONDITION_FAILED - invalid arg '{name}': {value!r}")
-        limits[names[name]] = value
-    return Policy(**limits)
+    try:
+        return policy_from_arguments(arguments)
+    except NotImplementedError as error:
+        raise Refused(540, f"NOT_IMPLEMENTED - {error}") from None
+    except ValueError as error:
+        raise Refused(406, f"PRECONDITION_FAILED - {error}") from None

@@ -3,11 +3,12 @@
 The asynchronous classes of the same names do the work, in an event loop in a thread of its own. See docs/messaging.md.
 """
 
-from fogactors.messaging.blocking.events import EventBus, Subscription
+from fogactors.messaging.blocking.compat.client import MessageQueueClient
+from fogactors.messaging.blocking.compat.wrappers import EventBus, RPCClient, RPCServer, TaskQueue
+from fogactors.messaging.blocking.events import Subscription
 from fogactors.messaging.blocking.handle import Handle
 from fogactors.messaging.blocking.program import run
-from fogactors.messaging.blocking.rpc import RPCClient, RPCServer
-from fogactors.messaging.blocking.taskqueue import TaskQueue
+from fogactors.messaging.compat import Task, TaskStatus
 from fogactors.messaging.event import Event
 from fogactors.messaging.taskqueue import QueueTask
 from fogactors.tasks.conversation import correlated, correlation_id
@@ -30,4 +31,8 @@ __all__ = [
     "correlated",
     "correlation_id",
     "run",
+    # For programs written for the older messaging library.
+    "MessageQueueClient",
+    "Task",
+    "TaskStatus",
 ]

@@ -45,9 +45,10 @@ class Subscription:
         stats: counts of this process since it subscribed.
     """
 
-    def __init__(self, bus: EventBus, inner: AsyncSubscription) -> None:
+    def __init__(self, bus: EventBus, inner: AsyncSubscription, handler: Callable[..., Any]) -> None:
         self.pattern, self.group, self.queue, self.stats = inner.pattern, inner.group, inner.queue, inner.stats
         self.inner = inner
+        self.handler = handler
         self._bus = bus
 
     def __repr__(self) -> str:
@@ -78,6 +79,7 @@ class EventBus(Face[AsyncEventBus], EventBusOptions):
     def __post_init__(self) -> None:
         super().__init__()
         self.source = self.source or program_name()
+        self._default_group = re.sub(r"[^A-Za-z0-9_-]", "-", self.source)[:GROUP_LIMIT]
         options = options_of(EventBusOptions, self)
         self._bus = AsyncEventBus(broker_url(self.url), source=self.source, **options)
         self._subscriptions: list[Subscription] = []
@@ -131,11 +133,11 @@ class EventBus(Face[AsyncEventBus], EventBusOptions):
         """
         check_plain(handler)
         if group == "" and options.get("queue") is None:
-            group = re.sub(r"[^A-Za-z0-9_-]", "-", self.source)[:GROUP_LIMIT]
+            group = self._default_group
         inner = self.ask(
             lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
         )
-        subscription = Subscription(self, inner)
+        subscription = Subscription(self, inner, handler)
         self._subscriptions.append(subscription)
         return subscription
 

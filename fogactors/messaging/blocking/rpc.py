@@ -106,6 +106,7 @@ class RPCClient(Face[AsyncRPCClient]):
         self, url: str | None = None, *, name: str = "", exchange: str = RPC, connect_timeout_s: float = 10.0
     ) -> None:
         super().__init__()
+        self.url = url
         name = name or program_name()
         self._client = AsyncRPCClient(
             broker_url(url), name=name, exchange=exchange, connect_timeout_s=connect_timeout_s

@@ -94,7 +94,7 @@ class TaskQueue(Face[AsyncTaskQueue], TaskQueueOptions):
 
         return register
 
-    def start_worker(self, prefetch_count: int = 2, *, drain_s: float = 20.0) -> None:
+    def start_worker(self, prefetch_count: int = 1, *, drain_s: float = 20.0) -> None:
         """Work, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
         Then running tasks may finish within `drain_s`, the others go back to the queue, and it returns.

@@ -103,7 +103,7 @@ def test_a_hundred_threads_call_at_once_without_waiting_for_each_other(place: Pl
         assert sorted(heard.all) == list(range(100))
 
 
-def test_nobody_serves_is_said_at_once(place: Place):
+def test_call_without_a_server_fails_before_its_timeout(place: Place):
     with RPCClient(place.url) as client:
         began = time.monotonic()
         with pytest.raises(NoSuchService, match="start a server"):

@@ -1,0 +1,63 @@
+"""The task record of the older messaging library. `fogactors.messaging.blocking.compat` has the rest of its API."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from enum import Enum
+from typing import Any
+from uuid import uuid4
+
+
+class TaskStatus(Enum):
+    """The status of a `Task`. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task."""
+
+    PENDING = "pending"
+    PROCESSING = "processing"
+    COMPLETED = "completed"
+    FAILED = "failed"
+    RETRYING = "retrying"
+
+
+@dataclass
+class Task:
+    """A task as plain data. Handlers receive the subclass `QueueTask`.
+
+    Attributes:
+        task_type: The name under which the handler is registered.
+        data: The submitted data.
+        task_id: The ID that `submit` returned.
+        priority: 0 to 10; higher priorities start first.
+        max_retries: The maximum number of retries.
+        retry_count: The number of failed attempts so far.
+        timeout_seconds: The time limit per attempt, if the submitter set one.
+        created_at: The time of submission, as a Unix timestamp.
+        status: See `TaskStatus`.
+    """
+
+    task_type: str
+    data: Any
+    task_id: str = field(default_factory=lambda: str(uuid4()))
+    priority: int = 5
+    max_retries: int = 3
+    retry_count: int = 0
+    timeout_seconds: float | None = None
+    created_at: float = field(default_factory=time.time)
+    status: TaskStatus = TaskStatus.PENDING
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the attributes as a dictionary, with the status as a string."""
+        return {each.name: getattr(self, each.name) for each in fields(Task)} | {"status": self.status.value}
+
+    @staticmethod
+    def from_dict(data: Mapping[str, Any]) -> Task:
+        """Create a task from the output of `to_dict`, ignoring unknown keys.
+
+        Raises:
+            TypeError: `task_type` or `data` is missing.
+            ValueError: The status is unknown.
+        """
+        task = Task(**{each.name: data[each.name] for each in fields(Task) if each.name in data})
+        task.status = TaskStatus(task.status)
+        return task
