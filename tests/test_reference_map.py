@@ -1,0 +1,90 @@
+"""Every name that docs/reference-map.md lists as supported exists."""
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+import yaml
+
+from fogactors.coord.base import CLUSTER_MASTER, CLUSTER_MEMBERS
+from fogactors.coord.redis import _broker_key
+from fogactors.errors import ConfigError
+from fogactors.messaging import blocking
+from fogactors.wire.topology import fog_topology
+from swarm.env import LOGINS, PASSWORDS
+from swarm.labels import PLACES
+
+ROOT = Path(__file__).parent.parent
+
+
+def table(heading: str) -> dict[str, list[str]]:
+    """Map the first cell of each row under a heading to the code spans in its second cell."""
+    section = (ROOT / "docs/reference-map.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
+    _, *rows = re.findall(r"^\| (.*) \| (.*) \|$", section, re.MULTILINE)
+    assert rows
+    return {first.strip("`"): re.findall(r"`(.*?)`", second) for first, second in rows}
+
+
+def test_scheduler_names_exist():
+    stack, topology = yaml.safe_load((ROOT / "swarm/stack.yml").read_text()), fog_topology()
+    actual = {
+        "Services": stack["services"],
+        "Network": stack["networks"],
+        "Node labels": [label for labels in PLACES.values() for label in labels],
+        "Published ports": [
+            str(port["published"]) for each in stack["services"].values() for port in each.get("ports", ())
+        ],
+        "Variables": [*LOGINS, *PASSWORDS],
+        "Make targets": re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE),
+        "Exchanges": [each.name for each in topology.exchanges],
+        "Queues": [each.name for each in topology.queues],
+        "Binding keys": [each.key for each in topology.bindings],
+        "Redis keys": [CLUSTER_MASTER, CLUSTER_MEMBERS, _broker_key("<node>")],
+        "Server settings": [line for file in ROOT.glob("images/*/*.conf") for line in file.read_text().splitlines()],
+    }
+    assert [
+        name for kind, names in table("Unchanged names").items() for name in names if name not in actual[kind]
+    ] == []
+
+
+ARGUMENTS = {
+    **dict.fromkeys(("connection_name", "source", "queue_name", "name", "routing_key", "event_pattern"), "name"),
+    **dict.fromkeys(("event_type", "task_type", "event_id", "task_id", "correlation_id"), "text"),
+    **dict.fromkeys(("exchange", "exchange_name"), "events.topic"),
+    **dict.fromkeys(("message", "event_data", "task_data", "request", "arguments", "properties")),
+    **dict.fromkeys(("heartbeat", "blocked_connection_timeout", "timeout_seconds", "created_at"), 60),
+    **dict.fromkeys(("priority", "max_retries", "retry_count", "prefetch_count", "delivery_tag"), 1),
+    **dict.fromkeys(("durable", "mandatory", "auto_ack", "requeue"), True),
+    "data": {"event_type": "text", "task_type": "text", "data": 1},
+    "exchange_type": "topic",
+    "timeout": 0.1,
+    "timestamp": datetime.now(UTC),
+    "status": blocking.TaskStatus.PENDING,
+    "handler": lambda message: None,
+    "callback": lambda channel, *_: channel.stop_consuming(),
+}
+EXPECTED_ERRORS = {"ack": ConfigError, "nack": ConfigError, "call": TimeoutError}
+"""These calls have no delivery or server."""
+
+
+@pytest.mark.parametrize("by_keyword", [False, True])
+@pytest.mark.parametrize("constructor", table("Supported API"), ids=lambda text: text.partition("(")[0])
+def test_library_api_accepts_the_documented_arguments(constructor, by_keyword):
+    values = ARGUMENTS | dict.fromkeys(("url", "rabbitmq_url"), f"memory://{uuid4().hex}")
+
+    def use(owner, signature):
+        name, *parameters = re.findall(r"\w+", signature)
+        member, arguments = getattr(owner, name), {each: values[each] for each in parameters}
+        if "(" not in signature:
+            return member
+        if name.startswith("start"):
+            owner.stop()  # Makes the next blocking call return immediately.
+        with suppress(EXPECTED_ERRORS.get(name, ())):
+            return member(**arguments) if by_keyword else member(*arguments.values())
+
+    instance = use(blocking, constructor)
+    for signature in table("Supported API")[constructor]:
+        use(instance, signature)
