@@ -26,7 +26,10 @@ def clients() -> Path:
     def commands(folder: Path) -> list[list[str]]:
         pip = [str(folder / "bin/python"), "-m", "pip", "-q"]
         sources = ["--no-binary", ",".join(SUITES), "--no-deps", "-c", str(CONSTRAINTS), "-d", str(folder / "sources")]
-        return [*environment(folder, ["pip", "-r", str(requirements)]), [*pip, "download", *sources, *SUITES]]
+        return [
+            *environment(folder, ["--upgrade", "pip", "-r", str(requirements)]),
+            [*pip, "download", *sources, *SUITES],
+        ]
 
     return anyio.run(cached, "clients", requirements.read_text(), commands)
 
@@ -36,7 +39,9 @@ def sources(clients: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("sources")
     for archive in (clients / "sources").iterdir():
         with tarfile.open(archive) as file:
-            file.extractall(folder, filter="data")
+            # Extraction filters were added in Python 3.11.4, and Debian 12 has 3.11.2.
+            file.extraction_filter = getattr(tarfile, "data_filter", None)
+            file.extractall(folder)  # noqa: S202 - the tests run the code in these archives anyway
     return folder
 
 

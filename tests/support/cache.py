@@ -37,5 +37,6 @@ async def cached(name: str, content: str, commands: Callable[[Path], list[list[s
 
 def environment(folder: Path, packages: list[str], python: str = sys.executable) -> list[list[str]]:
     """Return the commands that make a virtual environment with packages."""
-    pip = [sys.executable, "-m", "pip", "--python", str(folder / "bin/python"), "install", "--no-compile"]
-    return [[python, "-m", "venv", "--without-pip", str(folder)], [*pip, "-qc", str(CONSTRAINTS), *packages]]
+    # Use the new environment's pip, because ours may be too old to run on its interpreter.
+    pip = [str(folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "-qq", "install", "--no-compile"]
+    return [[python, "-m", "venv", str(folder)], [*pip, "-c", str(CONSTRAINTS), *packages]]
