@@ -77,9 +77,10 @@ class RedisServer(Server):
         path.chmod(0o600)
 
     async def probe(self) -> str | None:
-        # Refused with LOADING while it reads its data back. No retries of the client's: we are the retry.
+        # The caller retries, so the client must not.
         client = redis.asyncio.from_url(self.url, retry=Retry(NoBackoff(), 0), socket_timeout=_PROBE_S)
         try:
+            await client.ping()  # Unlike INFO, this fails while Redis is loading its data.
             info = await client.info("server")
         except (RedisError, OSError):
             return None
