@@ -250,16 +250,17 @@ async def test_a_task_whose_retries_are_never_taken_is_given_up_as_it_was(fog, b
 # -- 14: blocking code in a handler
 
 
-async def test_a_second_of_blocking_code_stops_no_heartbeat_and_is_told_of_by_name(fog):
-    times = {"HEARTBEAT__INTERVAL_S": "0.1", "HEARTBEAT__TTL_S": "0.5", "HEARTBEAT__LOOP_BLOCKED_S": "0.5"}
+async def test_blocking_task_is_logged_while_heartbeats_continue(fog):
+    times = {"HEARTBEAT__INTERVAL_S": "0.1", "HEARTBEAT__TTL_S": "2", "HEARTBEAT__LOOP_BLOCKED_S": "1"}
     up = fog.start("up", "--tier", "light", "-i", fog.module, NODE__NAME="blocked", **times)
     await up.line(" is up ")
     async with submitting(fog.services) as submitter:
-        handle = await submitter.submit(tasks.block_loop, 1.0)
+        handle = await submitter.submit(tasks.block_loop, 3.0)
         beats, _ = await watch_beats(fog.services, "blocked", handle)
     assert len([beat for beat in beats if beat.lag_s > 0]) >= 5
     assert max(beat.lag_s for beat in beats) > 0.5
-    [alarm] = up.logged("LoopBlocked")
+    # On a busy machine, startup can also block the loop for long enough to be reported.
+    [alarm] = [each for each in up.logged("LoopBlocked") if handle.id in each["what"]]
     assert alarm["what"] == f"task {tasks.block_loop.name} {handle.id}"
     assert "in block_loop" in alarm["where"]
     assert alarm["level"] == "error"

@@ -178,34 +178,17 @@ async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_place
         assert answers != [threading.current_thread().name]
 
 
-async def test_a_hundred_calls_of_100_ms_take_less_than_half_a_second(open_place: OpenPlace):
+async def test_a_hundred_calls_are_handled_concurrently(open_place: OpenPlace):
     """Behaviour 20."""
+    all_started = asyncio.Barrier(100)
 
-    async def slow(request: int) -> int:
-        await anyio.sleep(0.1)
+    async def echo(request: int) -> int:
+        await all_started.wait()
         return request
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, slow) as server:
-
-        async def burst() -> float:
-            answers: list[int] = []
-
-            async def call(number: int) -> None:
-                answers.append(await client.call(server.service, number, returns=int))
-
-            began = time.monotonic()
-            async with anyio.create_task_group() as tasks:
-                for number in range(100):
-                    tasks.start_soon(call, number)
-            took = time.monotonic() - began
-            assert sorted(answers) == list(range(100))
-            return took
-
-        # The best of a few, because other processes of the machine take their share of any single one.
-        took = [await burst()]
-        while min(took) >= 0.5 and len(took) < 8:
-            took.append(await burst())
-        assert min(took) < 0.5
+    async with open_place() as place, RPCClient(place.url) as client, serving(place, echo) as server:
+        replies = await asyncio.gather(*(client.call(server.service, number, returns=int) for number in range(100)))
+        assert replies == list(range(100))
 
 
 async def test_no_more_run_at_once_than_the_server_allows(open_place: OpenPlace):

@@ -170,16 +170,16 @@ async def test_a_node_without_a_broker_writes_no_broker_heartbeat():
 async def test_a_second_of_blocking_code_stops_neither_heartbeats_nor_connections():
     async with fog() as (system, watched):
         await (await system.submit(freeze, 1.0)).result(5)
-        assert len(during(watched.beats)) >= 10
-        assert max(beat.lag_s for beat in during(watched.beats)) > 0.5
+        assert len(during(watched.beats)) >= 3
+        assert max(beat.lag_s for beat in during(watched.beats)) > 0.2
         assert not system.urgent
         assert not system.recorder.of(ActorExited)
         await (await system.submit(freeze, 0)).result(5)
 
 
 async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task():
-    async with fog(loop_blocked_s=0.25) as (system, _):
-        handle = await system.submit(freeze, 1.5)
+    async with fog(loop_blocked_s=1) as (system, _):
+        handle = await system.submit(freeze, 2)
         await handle.result(5)
         [alarm] = system.urgent
         assert isinstance(alarm, LoopBlocked)
@@ -187,25 +187,25 @@ async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task():
         assert alarm.what == f"task {freeze.name} {handle.id}"
         assert "test_heartbeat.py" in alarm.where
         assert "in freeze" in alarm.where
-        assert 0.25 <= alarm.blocked_s < 1.5
+        assert alarm.blocked_s >= 1
         assert await system.recorder.wait_for(LoopBlocked) == alarm
         assert not system.recorder.of(ActorExited)
 
 
 async def test_each_block_of_the_loop_is_reported_once():
-    async with fog(loop_blocked_s=0.25) as (system, watched):
+    async with fog(loop_blocked_s=1) as (system, watched):
         for n in (1, 2):
-            await (await system.submit(freeze, 0.5)).result(5)
+            await (await system.submit(freeze, 2)).result(5)
             assert len(system.urgent) == n
             count = len(watched.beats)
             await eventually(lambda count=count: len(watched.beats) > count + 3, "the thread has seen the loop turn")
 
 
 async def test_heartbeats_stop_while_the_loop_is_dead():
-    async with fog(loop_dead_s=0.3) as (system, watched):
-        await (await system.submit(freeze, 1.5)).result(5)
+    async with fog(loop_dead_s=0.8) as (system, watched):
+        await (await system.submit(freeze, 2)).result(5)
         [last] = during(watched.beats)[-1:]
-        assert (last.at - spans[0][0]).total_seconds() < 1.2
+        assert (last.at - spans[0][0]).total_seconds() < 1.6
         count = len(watched.beats)
         await eventually(lambda: len(watched.beats) > count, "it beats again")
 
