@@ -4,11 +4,12 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv demo shop kitt failover screenshots check servers test test-full fmt bench bench-parts bench-check services services-stop images clean
+.PHONY: help venv demo shop kitt failover screenshots fmt bench bench-parts bench-check services services-stop images clean
+.PHONY: check servers test test-system test-python test-full
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # The first that runs and is new enough: a version manager's shim may exist and still fail.
-PYTHON ?= $(shell for python in python3.13 python3.12 python3.11 python3; do \
+PYTHON ?= $(shell for python in python3.14 python3.13 python3.12 python3.11 python3; do \
 	"$$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && echo "$$python" && break; done)
 
 ARGS ?=
@@ -23,12 +24,20 @@ RUNTIME := .venv/.installed-runtime-$(HERE)
 DEV := .venv/.installed-dev-$(HERE)
 THEIRS := .venv-bench/.installed-$(HERE)
 
-# Most tests wait most of the time, so more of them run than there are cores. Each worker of pytest-xdist has a RabbitMQ
-# and a Redis of its own, and takes one file after the other, in the order of their names: the default order would begin
-# the longest files, those of tests/integration, last. Argument: which services, all if it is empty.
-WORKERS ?= 3
-side-by-side = $(PY) -m pytest --durations=10 --dist loadfile --no-loadscope-reorder \
-	--tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
+# Tests spend much of their time waiting, so there are more workers than cores on a small machine. Each worker takes one
+# file at a time, in collection order. The default order, by number of tests, would start the longest files last.
+WORKERS ?= 4
+BY_FILE := --dist loadfile --no-loadscope-reorder
+
+# Run pytest with a dedicated RabbitMQ and Redis per worker. Argument: options for `tests.services run`.
+with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
+# Run the tests that need no services. Argument: the Python version.
+on-python = $(PY) -m tests.pythons $(1) $(BY_FILE) -n $(WORKERS) --ignore tests/clients \
+	-m "not services and not swarm and not slow"
+
+OLDEST_PYTHON := 3.11
+NEWEST_PYTHON := 3.14
+VERSION ?= $(NEWEST_PYTHON)
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 
@@ -44,7 +53,7 @@ shop: $(RUNTIME) ## Run the program of examples/shop, with a broker inside or on
 kitt: $(RUNTIME) ## Run the services of examples/kitt, with a broker inside or on a RabbitMQ
 	@$(PY) -m examples.kitt
 
-check: $(DEV)
+check: $(DEV) ## Check formatting, lint and types
 	@echo "== format"
 	@$(PY) -m ruff format --check .
 	@echo "== lint"
@@ -52,23 +61,36 @@ check: $(DEV)
 	@echo "== types"
 	@$(PY) -m basedpyright
 
-# In the background: on a fresh machine it takes minutes, in which the checks run and the first tests.
+# Download in the background, so that the checks run in the meantime.
 servers: $(DEV)
 	@$(PY) -m tests.services fetch &
 
-test: servers check ## Run every check: format, lint, types, tests (the import rule is one of them)
-	@echo "== tests and the import rule, with RabbitMQ 4.3 and Redis 8"
-	@$(call side-by-side) -m "not slow and not swarm$(if $(strip $(ARGS)),, and not alone)" $(ARGS)
+test: servers check ## Run the checks and the fast tests (about 5 minutes), e.g. make test ARGS=tests/core
+	@echo "== fast tests"
+	@$(call with-services) -m "not system and not slow" $(ARGS)
+
+# Fewer workers, because each of these tests starts several processes.
+test-system: WORKERS = 3
+test-system: $(DEV) ## Run the integration, cluster, Swarm, browser and compatibility tests (about 25 minutes)
+	@echo "== system tests"
+	@$(call with-services) --durations=10 -m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
-	@echo "== a cluster of three brokers, with nothing beside it"
-	@$(PY) -m pytest --durations=10 tests/integration -m "alone and not slow"
-	@echo "== what differs between versions of RabbitMQ, with 4.0"
-	@$(call side-by-side,--rabbitmq 4.0 --redis) tests/bus tests/integration -m "versions and not slow"
-	@echo "== the stack with TLS on five Docker hosts of this machine: it forms; all brokers killed at once"
-	@FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(PY) -m pytest tests/swarm -m "swarm and not slow" -rs
+	@echo "== three-node RabbitMQ cluster"
+	@$(PY) -m pytest tests/integration -m "alone and not slow"
+	@echo "== RabbitMQ 4.0"
+	@$(call with-services,--rabbitmq 4.0 --redis) tests/bus tests/integration -m "versions and not slow"
+	@for version in $(OLDEST_PYTHON) $(NEWEST_PYTHON); do \
+		echo "== Python $$version"; \
+		if $(PY) -V | grep -qF " $$version."; then echo "Already covered: .venv uses this version."; \
+		else $(call on-python,$$version) || exit 1; fi; done
+	@echo "== five-host Docker Swarm with TLS"
+	@FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(PY) -m pytest tests/swarm -m "swarm and not slow"
 endif
 
-test-full: check ## Run every check and every test, also those that take minutes, on both versions
+test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
+	@$(call on-python,$(VERSION)) $(ARGS)
+
+test-full: check ## Run the checks and all tests, including the slow ones, on both RabbitMQ versions
 	@$(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
 	@$(PY) -m tests.services run --rabbitmq 4.0 --redis -- $(PY) -m pytest -m services $(ARGS)
 	@$(PY) -m pytest --ignore tests/swarm/test_scenarios.py -m swarm $(ARGS)

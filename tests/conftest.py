@@ -1,8 +1,24 @@
 """What all tests need."""
 
+import gc
 import secrets
 
 import pytest
+from hypothesis import HealthCheck, settings
+
+pytest_plugins = ["tests.tiers"]
+
+# Hypothesis fails slow examples by default, and any example can be slow on a busy machine.
+settings.register_profile(
+    "fogactors", deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=60, database=None
+)
+settings.load_profile("fogactors")
+
+
+def pytest_collection_finish() -> None:
+    """Exclude the collected tests from garbage collection, which would otherwise pause a test for half a second."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -1,4 +1,4 @@
-"""The versions of RabbitMQ for tests that start their own: `make test` runs them on one, `make test-full` on all."""
+"""RabbitMQ versions for tests that start a broker. Only `make test-full` runs them on every version."""
 
 import pytest
 

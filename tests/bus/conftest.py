@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -17,7 +16,7 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.management import Management
 from fogactors.bus.server import serve
 from fogactors.wire import Topology
-from tests.services import RabbitMQ, ServiceUnavailable, skip_or_fail
+from tests.services import RabbitMQ, ServiceUnavailable, service_url, skip_or_fail
 from tests.support.proxy import TcpProxy
 
 from .support import Names
@@ -106,9 +105,7 @@ class RabbitWorld:
 
 @asynccontextmanager
 async def rabbitmq_world() -> AsyncIterator[World]:
-    url, http = os.environ.get("FOGACTORS_TEST_AMQP_URL"), os.environ.get("FOGACTORS_TEST_MANAGEMENT_URL")
-    if not url or not http:
-        skip_or_fail(ServiceUnavailable("FOGACTORS_TEST_AMQP_URL and FOGACTORS_TEST_MANAGEMENT_URL name no broker"))
+    url, http = service_url("FOGACTORS_TEST_AMQP_URL"), service_url("FOGACTORS_TEST_MANAGEMENT_URL")
     async with Management.open(http) as management, AsyncExitStack() as stack:
         yield RabbitWorld(url, management, stack)
 

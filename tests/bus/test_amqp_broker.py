@@ -15,7 +15,7 @@ from tests.services import RabbitMQ
 from .amqp_support import each_fails, failing, far, quiet
 from .support import DEADLINE_S, Inbox, Names, eventually, send, work
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
 async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on(rabbit: RabbitMQ, n: Names):

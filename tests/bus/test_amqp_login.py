@@ -18,7 +18,7 @@ from tests.services import ServiceUnavailable, skip_or_fail
 from .amqp_support import quiet
 from .support import Inbox, Names, work
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 CHANNELS = 8
 

@@ -24,7 +24,7 @@ from tests.support.proxy import TcpProxy
 from .amqp_support import each_fails, failing, far, quiet, through, work
 from .support import DEADLINE_S, Inbox, Names, eventually, send
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
 # -- publishing to a broker that cannot be reached (behaviour 4)

@@ -17,7 +17,7 @@ from tests.services import RabbitMQ
 from .amqp_support import failing, far, quiet
 from .support import Inbox, Names, eventually, send, work
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 
 # -- connecting

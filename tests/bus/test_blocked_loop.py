@@ -18,7 +18,7 @@ from tests.services import RabbitMQ
 from .amqp_support import far, quiet
 from .support import Names, send, work
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.system, pytest.mark.services]
 
 TIMEOUT_S = 0.2
 

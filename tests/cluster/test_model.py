@@ -7,6 +7,8 @@ import pytest
 from tests.cluster.model.cluster import FAULTS, State, healthy
 from tests.cluster.model.search import explore
 
+pytestmark = pytest.mark.system
+
 PAUSES = pytest.mark.parametrize(
     "pauses", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["khepri", "mnesia"]
 )

@@ -22,7 +22,7 @@ from fogactors.messaging.store_client import ServedCoord
 from fogactors.messaging.store_server import serving_store
 from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
 from tests.coord.walled import AclRedis
-from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
+from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail
 
 
 class MemoryHarness:
@@ -53,9 +53,7 @@ class RedisHarness:
     """
 
     def __init__(self) -> None:
-        self.url = os.environ.get("FOGACTORS_TEST_REDIS_URL", "")
-        if not self.url:
-            skip_or_fail(ServiceUnavailable("FOGACTORS_TEST_REDIS_URL names no Redis"))
+        self.url = service_url("FOGACTORS_TEST_REDIS_URL")
         self._flush()
         roles = tuple(role for role in ACCESS_ROLES if "admin" not in role)
         self._user = User(f"contract-{os.getpid()}", roles, password=token_urlsafe())
@@ -116,7 +114,7 @@ class ServedHarness(MemoryHarness):
 HARNESSES = {"memory": MemoryHarness, "served": ServedHarness, "redis": RedisHarness}
 
 
-@pytest.fixture(params=HARNESSES)
+@pytest.fixture(params=["memory", "served", pytest.param("redis", marks=pytest.mark.services)])
 def harness(request):
     made = HARNESSES[request.param]()
     yield made

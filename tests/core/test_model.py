@@ -243,7 +243,7 @@ class World:
         assert [life.path for life in since if life.what == "stopped" and life.path in expected] == expected
 
 
-@settings(deadline=None, max_examples=150, print_blob=True)
+@settings(max_examples=150, print_blob=True)
 @given(
     trees,
     st.lists(st.tuples(COMMANDS, st.integers(0, 50), st.sampled_from([0, 0.01, 0.4, 3, 20])), max_size=25),

@@ -106,7 +106,7 @@ async def test_timers_end_with_their_incarnation(tree):
         assert notes[1:] == []
 
 
-@settings(deadline=None, max_examples=100)
+@settings(max_examples=100)
 @given(st.lists(st.floats(0, 30, allow_nan=False), min_size=1, max_size=30))
 def test_deadlines_are_never_early_and_at_most_a_bucket_late(timeouts):
     async def main():

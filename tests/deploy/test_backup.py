@@ -264,6 +264,7 @@ async def test_a_real_redis_reads_the_copy_and_a_damaged_one_changes_nothing():
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
+@pytest.mark.system
 async def test_a_real_broker_takes_back_what_is_missing_and_no_users(version):
     broker = RabbitMQ(version)
     mine, policy, lost = "/api/queues/%2Ffog/mine", "/api/policies/%2Ffog/mine", "/api/policies/%2Ffog/lost"

@@ -15,6 +15,8 @@ from tests.tasks import crash_tasks
 from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World, run_virtual
 from tests.tasks.crash_tasks import dies, fails, flaky, works
 
+pytestmark = pytest.mark.system
+
 joining: list[str] = []
 
 

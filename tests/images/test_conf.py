@@ -32,6 +32,7 @@ def test_the_references_faults_are_not_taken_over():
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
+@pytest.mark.system
 async def test_rabbitmq_takes_every_line_and_uses_it(version):
     settings = {key: value for key, value in rabbitmq_conf().items() if key not in PLACE}
     advanced = (IMAGES / "rabbitmq/advanced.config").read_text()

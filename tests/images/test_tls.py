@@ -67,6 +67,7 @@ class StackRabbitMQ(TlsRabbitMQ):
 @pytest.mark.services
 @pytest.mark.asyncio
 @pytest.mark.parametrize("version", EACH_VERSION)
+@pytest.mark.system
 async def test_rabbitmq_speaks_tls_only(version, authority):
     async with running(StackRabbitMQ(authority, version)) as server:  # ready: clients got in, at both ports
         with pytest.raises((aiormq.AMQPError, OSError)):

@@ -14,7 +14,7 @@ import pytest
 from fogactors.app import cli
 from fogactors.app.cli.common import state
 from tests.integration.fog import Done, Fog, Services, apply_topology, own_vhost
-from tests.services import ServiceUnavailable, skip_or_fail
+from tests.services import ServiceUnavailable, service_url, skip_or_fail
 from tests.services.archive import ensure_tools
 
 VARIABLES = ("FOGACTORS_TEST_AMQP_URL", "FOGACTORS_TEST_MANAGEMENT_URL", "FOGACTORS_TEST_REDIS_URL")
@@ -31,12 +31,7 @@ def shared_services(request: pytest.FixtureRequest) -> Services:
     """Those that the environment names, as `python -m tests.services run -- pytest` does."""
     if getattr(request, "param", "") == "up":
         return Services("", "")
-    missing = [name for name in VARIABLES if not os.environ.get(name)]
-    if missing:
-        skip_or_fail(
-            ServiceUnavailable(f"{' and '.join(missing)} not set; `python -m tests.services run -- ...` sets it")
-        )
-    return Services(*(os.environ[name] for name in VARIABLES))
+    return Services(*map(service_url, VARIABLES))
 
 
 @pytest.fixture(scope="module")

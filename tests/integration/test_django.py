@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tomllib
 from pathlib import Path
 
@@ -15,7 +14,7 @@ import pytest
 
 from tests.app.test_up import running
 from tests.integration.fog import Command, Services
-from tests.services import ServiceUnavailable, skip_or_fail
+from tests.pythons import find_python
 from tests.support.cache import cached, environment
 
 ROOT = Path(__file__).parents[2]
@@ -36,24 +35,9 @@ TASKS["patient"] = {**TASKS["default"], "OPTIONS": {"service": "mysite", "retry"
 CHECKS = ("manage.py", "test", "--pattern", "tasks.py")
 
 
-def find_python() -> str:
-    """Return a Python that Django 6 runs on."""
-    pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    found = [sys.executable]
-    for version in ("3.14", "3.13", "3.12"):
-        found += [f"python{version}", *map(str, pyenv.glob(f"versions/{version}.*/bin/python"))]
-    for python in filter(shutil.which, found):  # a version manager's shim may be there and fail
-        check = [python, "-c", "import sys, venv; sys.exit(sys.version_info < (3, 12))"]
-        if subprocess.run(check, capture_output=True, timeout=30, check=False).returncode == 0:
-            return python
-    return skip_or_fail(
-        ServiceUnavailable("Django 6 needs Python 3.12 or newer, and there is none on PATH or in pyenv")
-    )
-
-
 async def make_environment() -> Path:
     """Return the Python of an environment with Django and all that fogactors needs, but without fogactors itself."""
-    python = find_python()
+    python = await find_python("3.14", "3.13", "3.12")  # Django 6 does not support 3.11.
     packages = ["django>=6.0", *tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]]
     made = await cached("django", "\n".join((python, *packages)), lambda to: environment(to, packages, python))
     return made / "bin/python"

@@ -239,6 +239,7 @@ async def _true(condition: Callable[[], Any]) -> bool:
 
 
 @pytest.mark.asyncio
+@pytest.mark.system
 async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_place: OpenPlace):
     name = word()
     async with open_place() as place:

@@ -29,6 +29,8 @@ from tests.services import RabbitMQ, ServiceUnavailable, skip_or_fail
 from tests.services.archive import unpacked_program
 from tests.versions import EACH_VERSION
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/metrics.md"
 RULES = ROOT / "docs/prometheus/alerts.yml"

@@ -159,6 +159,7 @@ async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
             assert not recorder.of(ClusterRefused)
 
 
+@pytest.mark.system
 async def test_a_node_settles_only_after_a_peer_confirms_it(tmp_path):
     """A blank node with a known name is listed as running by the others, even if it is no member any more."""
     async with stage(tmp_path, A, B) as here:

@@ -11,9 +11,9 @@ Entering raises `ServiceUnavailable` where this machine can run none (`skip_or_f
 and a failure in CI) and `ServiceFailed` where a server should have come up and did not.
 """
 
-from tests.services.errors import ServiceFailed, ServiceUnavailable, skip_or_fail
+from tests.services.errors import ServiceFailed, ServiceUnavailable, service_url, skip_or_fail
 from tests.services.rabbitmq import RabbitMQ
 from tests.services.redis_server import RedisServer
 from tests.services.server import Boot
 
-__all__ = ["Boot", "RabbitMQ", "RedisServer", "ServiceFailed", "ServiceUnavailable", "skip_or_fail"]
+__all__ = ["Boot", "RabbitMQ", "RedisServer", "ServiceFailed", "ServiceUnavailable", "service_url", "skip_or_fail"]

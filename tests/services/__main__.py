@@ -17,11 +17,10 @@ from functools import partial
 import anyio
 from anyio.abc import Process
 
-from tests.services.errors import ServiceFailed, ServiceUnavailable
+from tests.services.errors import UNAVAILABLE, ServiceFailed, ServiceUnavailable
 from tests.services.processes import file_lock
 from tests.services.rabbitmq import RabbitMQ
 from tests.services.redis_server import RedisServer
-from tests.services.releases import RABBITMQ, REDIS
 from tests.services.routes import choose_route
 from tests.services.server import Server
 from tests.services.state import base_folder, records, sweep
@@ -51,7 +50,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.services", description="A real RabbitMQ and a real Redis")
     commands = parser.add_subparsers(dest="command", required=True)
-    helps = {"start": "start services and leave them running", "run": "run a command beside services of its own"}
+    helps = {
+        "start": "start services and leave them running",
+        "run": "run a command beside services of its own",
+        "fetch": "download services without starting them",
+    }
     for name, text in helps.items():
         command = commands.add_parser(name, help=text, description=f"{text}; both services if none is named")
         command.add_argument(
@@ -62,7 +65,6 @@ def _parser() -> argparse.ArgumentParser:
             command.add_argument("program", nargs="+", metavar="COMMAND", help="after --")
     commands.add_parser("stop", help="stop what `start` left running, and what a killed program left behind")
     commands.add_parser("status", help="print the URLs of what runs")
-    commands.add_parser("fetch", help="get what all servers need, so that nobody waits for it later")
     return parser
 
 
@@ -99,24 +101,25 @@ async def _status(options: argparse.Namespace) -> int:
     return 0 if alive else 1
 
 
-async def _fetch(_options: argparse.Namespace) -> int:
-    with suppress(ServiceUnavailable):  # who needs them says so
-        for release in (REDIS, *RABBITMQ.values()):
-            await choose_route(release)
+async def _fetch(options: argparse.Namespace) -> int:
+    with suppress(ServiceUnavailable):  # The tests that need the service report this.
+        for server in _wanted(options, os.environ, kept=False):
+            await choose_route(server.release)
     return 0
 
 
 async def _run(options: argparse.Namespace) -> int:
     async with _cancelled_by_signals() as received, AsyncExitStack() as stack:
         servers = _wanted(options, os.environ, kept=False)
+        environment = dict(os.environ)
         try:
             await _start_all(servers, stack)
         except* ServiceUnavailable as failures:
             if os.environ.get("CI", "").lower() == "true":
                 raise
-            _say(f"without services: {_first(failures)}")
+            environment[UNAVAILABLE] = str(_first(failures))
+            _say(f"without services: {environment[UNAVAILABLE]}")
             servers = []
-        environment = dict(os.environ)
         for server in servers:
             environment.update(server.variables())
         return await _command(options.program, environment, received)

@@ -15,6 +15,7 @@ from subprocess import PIPE, STDOUT
 import anyio
 
 from tests.services.errors import ServiceUnavailable
+from tests.services.processes import file_lock
 
 _TARGETS = ("apt-get", "indextargets", "--format", "$(LABEL) $(REPO_URI)", "Created-By: Packages")
 _TRANSPORT = re.compile(r"Acquire::(https?|Retries|Check-[A-Za-z-]+)(::|\s)")
@@ -39,8 +40,8 @@ async def ensure_tools(**packages: str) -> None:
     missing = sorted({package for program, package in packages.items() if shutil.which(program) is None})
     if not missing:
         return
-    if shutil.which("apt-get") is None:
-        raise ServiceUnavailable(f"{', '.join(missing)} is missing here, and there is no apt-get to install it with")
+    if os.geteuid() != 0 or shutil.which("apt-get") is None:
+        raise ServiceUnavailable(f"install {', '.join(missing)}; installing it automatically needs root and apt-get")
     await _update()
     await _apt("apt-get", "install", "--yes", "--quiet", "--no-install-recommends", *missing, timeout=_UPDATE_S)
 
@@ -55,7 +56,7 @@ async def unpacked_program(package: str, program: str) -> Path:
     Raises:
         ServiceUnavailable: this machine has no apt, or apt cannot get the package.
     """
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "fogactors" / "programs"
+    cache = _cache() / "programs"
     target = cache / f"{os.uname().machine}-{Path(program).name}"
     if target.exists():
         return target
@@ -93,6 +94,10 @@ async def find_archive() -> Archive:
     return Archive(uri, options, environment)
 
 
+def _cache() -> Path:
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "fogactors"
+
+
 async def _debian_uri() -> str | None:
     targets = await _apt(*_TARGETS)
     for line in targets.splitlines():
@@ -109,10 +114,12 @@ async def _update() -> None:
 async def _apt(*command: str, timeout: float = _ASK_S, folder: str | None = None) -> str:
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
     try:
-        with anyio.fail_after(timeout):
-            done = await anyio.run_process(
-                command, stdout=PIPE, stderr=STDOUT, check=False, env=environment, cwd=folder
-            )
+        # apt fails instead of waiting when another test worker is using it.
+        async with file_lock(_cache() / "apt.lock", _UPDATE_S):
+            with anyio.fail_after(timeout):
+                done = await anyio.run_process(
+                    command, stdout=PIPE, stderr=STDOUT, check=False, env=environment, cwd=folder
+                )
     except TimeoutError:
         raise ServiceUnavailable(f"`{' '.join(command[:2])}` did not end within {timeout:.0f} s") from None
     if done.returncode != 0:

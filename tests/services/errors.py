@@ -6,6 +6,9 @@ from typing import NoReturn
 
 import pytest
 
+# `python -m tests.services run` uses this variable to pass on the reason why it could not start the services.
+UNAVAILABLE = "FOGACTORS_TEST_UNAVAILABLE"
+
 
 class ServiceUnavailable(Exception):
     """This machine cannot run the service; the message says in one line what is missing."""
@@ -20,6 +23,14 @@ def skip_or_fail(error: ServiceUnavailable) -> NoReturn:
     if os.environ.get("CI", "").lower() == "true":
         pytest.fail(str(error), pytrace=False)
     pytest.skip(str(error))
+
+
+def service_url(variable: str) -> str:
+    """Return a shared service's URL from an environment variable. Skip or fail the test if it is not set."""
+    if url := os.environ.get(variable):
+        return url
+    hint = f"{variable} is not set; use `make test` or `python -m tests.services run -- COMMAND`"
+    skip_or_fail(ServiceUnavailable(os.environ.get(UNAVAILABLE, hint)))
 
 
 def tail(path: Path, lines: int = 25) -> str:

@@ -72,7 +72,7 @@ async def ensure_root(suite: Suite) -> Path:
 
 def require_privilege() -> None:
     if os.geteuid() != 0:
-        raise ServiceUnavailable("no docker engine can give us the image, and without one this needs root (for chroot)")
+        raise ServiceUnavailable("running RabbitMQ and Redis needs root (for chroot) or Docker with registry access")
 
 
 def _location(suite: Suite) -> Path:

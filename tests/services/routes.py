@@ -9,7 +9,8 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
@@ -175,14 +176,26 @@ async def choose_route(release: Release) -> Route:
 
     Raises ServiceUnavailable where there is neither a docker engine that can pull nor root.
     """
-    engine = await _docker_engine()
-    if engine and await _docker("image", "inspect", release.image, timeout=_DOCKER_ANSWERS_S):
-        return Docker(release.image)
-    chroot_ready = os.geteuid() == 0 and cached_root(release.suite) is not None
-    if not chroot_ready and engine and await _docker("pull", release.image, timeout=_DOCKER_PULL_S):
-        return Docker(release.image)
-    require_privilege()
-    return Chroot(await ensure_root(release.suite), release.user)
+    with _test_timeout_paused():
+        engine = await _docker_engine()
+        if engine and await _docker("image", "inspect", release.image, timeout=_DOCKER_ANSWERS_S):
+            return Docker(release.image)
+        chroot_ready = os.geteuid() == 0 and cached_root(release.suite) is not None
+        if not chroot_ready and engine and await _docker("pull", release.image, timeout=_DOCKER_PULL_S):
+            return Docker(release.image)
+        require_privilege()
+        return Chroot(await ensure_root(release.suite), release.user)
+
+
+@contextmanager
+def _test_timeout_paused() -> Iterator[None]:
+    """Pause pytest-timeout's alarm. A first download has a separate deadline and does not count against the test."""
+    remaining_s, _ = signal.setitimer(signal.ITIMER_REAL, 0)
+    try:
+        yield
+    finally:
+        if remaining_s:  # Zero would clear an alarm that a concurrent download has just restored.
+            signal.setitimer(signal.ITIMER_REAL, remaining_s)
 
 
 async def _docker_engine() -> bool:

@@ -53,6 +53,7 @@ def version(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.mark.asyncio
+@pytest.mark.system
 async def test_a_confirmed_message_survives_kill9_and_nothing_survives_stop(version: str) -> None:
     async with RabbitMQ(version, consumer_timeout_ms=600_000) as broker:
         assert broker.version.startswith(f"{version}.")

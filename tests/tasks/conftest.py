@@ -1,15 +1,11 @@
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import settings
 
 from fogactors.roles import dlq_reaper
 from fogactors.tasks import client
 from fogactors.tasks.executor import actor, cancellations, loader, store
 from tests.tasks import fog_tasks
-
-settings.register_profile("tasks", deadline=None, max_examples=60, database=None)  # a busy machine is no failure
-settings.load_profile("tasks")
 
 
 @pytest.fixture(autouse=True)

@@ -16,6 +16,8 @@ from tests.tasks import fog_tasks
 from tests.tasks.crash_points import ROLE_NAMES, Schedule
 from tests.tasks.crash_scenes import SCENES, Play
 
+pytestmark = pytest.mark.system
+
 SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "coord.cancelled", "letters.position"}
 """The same in every scene, so that to die there in one of them is enough."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")

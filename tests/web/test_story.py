@@ -28,7 +28,7 @@ from tests.services.archive import unpacked_program
 from tests.web import shop
 from tests.web.support import TOKEN, browsing, shopping, start_console, start_worker
 
-pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 PICTURES = os.environ.get("FOG_SCREENSHOTS")
 TRAFFIC_S = 200 if PICTURES else 0

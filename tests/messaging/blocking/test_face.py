@@ -147,13 +147,13 @@ def test_ctrl_c_cancels_the_interrupted_call():
             ended.set()
 
     future = loop.start(sleep)
-    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
-    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)  # pytest-timeout uses SIGALRM.
+    threading.Timer(0.5, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1)).start()
     try:
         with pytest.raises(KeyboardInterrupt):
             loop.wait(future)
     finally:
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGUSR1, before)
     assert ended.wait(10)
 
 

@@ -111,6 +111,7 @@ with EventBus("memory://", source="audit-service") as bus:
 """
 
 
+@pytest.mark.system
 def test_leaving_waits_ten_seconds_at_most_for_a_hanging_handler(programs: Programs):
     started = programs.start(DEDENTED_LONG)
     started.until("begun")

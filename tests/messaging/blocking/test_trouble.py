@@ -108,6 +108,7 @@ def test_a_missing_queue_is_an_error_at_once(services: Services):
 # -- in mid use
 
 
+@pytest.mark.system
 def test_heartbeats_go_on_while_a_handler_blocks(rabbit: RabbitPlace, monkeypatch: pytest.MonkeyPatch):
     """With one a second: the broker would close a connection that is silent for two."""
     quick = partial(fogactors.bus.amqp.AmqpBus, heartbeat_s=1)
@@ -244,6 +245,7 @@ def test_a_signal_ends_it_while_the_broker_is_down(rabbit: RabbitPlace, programs
         ({"RABBITMQ_VHOST": "/nowhere"}, 2, "/nowhere"),
     ],
 )
+@pytest.mark.system
 def test_a_program_that_cannot_connect_ends_with_one_line_and_an_exit_code(
     services: Services, programs: Programs, wrong: dict[str, str], code: int, says: str
 ):
