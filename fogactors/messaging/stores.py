@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, overload
 
@@ -59,6 +59,9 @@ class Storeless(MemoryCoord):
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
         return "recorded"
+
+    async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
+        return []
 
     async def begin(self, start: AttemptStart, *, ttl_s: float) -> int:
         return UNCOUNTED

@@ -1,0 +1,17 @@
+"""The stand-in store of a task queue that has none."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from fogactors.messages import TaskResult
+from fogactors.messaging.stores import Storeless
+
+
+@pytest.mark.asyncio
+async def test_results_are_accepted_but_not_kept():
+    store = Storeless("work")
+    result = TaskResult(task_id="a", name="work", state="succeeded", finished=datetime.now(UTC))
+    assert await store.record_new([result]) == []
+    assert await store.record(result) == "recorded"
+    assert await store.result("a") is None
