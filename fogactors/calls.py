@@ -6,6 +6,7 @@ same to each of them. Worker processes import this module at each start, so it i
 
 from __future__ import annotations
 
+import gc
 import inspect
 import math
 import re
@@ -478,6 +479,32 @@ def error_info(error: BaseException) -> ErrorInfo:
     is_ours = isinstance(error, FogError) and not isinstance(error, StrayCancellation)
     trace = None if is_ours and _of_user(error.__traceback__) is None else _traceback(error)
     return ErrorInfo(type=type(error).__name__, message=_text(error), traceback=trace)
+
+
+def release_locals(error: BaseException) -> None:
+    """Clear the local variables of the finished frames of an exception, including chained and grouped exceptions.
+
+    A frame that refers to its own exception, for example through a future, forms a reference cycle that would keep
+    all these variables alive until the next garbage collection. The tracebacks can still be formatted afterward.
+    """
+    pending: list[BaseException | None] = [error]
+    seen: set[int] = set()
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        pending += (current.__cause__, current.__context__)
+        trace = current.__traceback__
+        if isinstance(current, BaseExceptionGroup):
+            pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
+        while trace is not None:
+            # Before Python 3.13, `clear` closes a suspended coroutine, such as a connection's reader that passed the
+            # exception on. The collector tracks only finished frames, which tells them apart.
+            if gc.is_tracked(trace.tb_frame):
+                with suppress(RuntimeError):
+                    trace.tb_frame.clear()
+            trace = trace.tb_next
 
 
 def brief(error: ErrorInfo | None) -> str:

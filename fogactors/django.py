@@ -25,7 +25,7 @@ from typing import Any, Final
 
 import django
 import msgspec
-from anyio import from_thread
+from anyio import CancelScope, from_thread
 from django.apps import apps
 from django.conf import settings
 from django.db import close_old_connections
@@ -157,7 +157,9 @@ class States:
             finished=self._store.clock.now(),
         )
         try:
-            await self._store.record(record, ttl_s=keep_s)
+            # A cancelled thread must get past this to close its database connections. The store has its own timeout.
+            with CancelScope(shield=True):
+                await self._store.record(record, ttl_s=keep_s)
         except CoordError as error:
             _log.warning("task %s goes on, but get_result() may not know how far it is: %s", id, error)
 

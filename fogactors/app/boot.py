@@ -88,7 +88,7 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
     """Run `main`, on uvloop if it is installed, and return the exit code."""
     _hide_memory()
     # Messages are many small objects that live for milliseconds. With Python's default of 700 looking for cycles among
-    # them takes a tenth of the time.
+    # them takes a tenth of the time. `tasks.garbage` limits the memory that cycles can hold in the meantime.
     gc.set_threshold(GC_AFTER)
     use_uvloop = find_spec("uvloop") is not None
 

@@ -114,6 +114,12 @@ def stop_signal() -> Generator[anyio.Event]:
         yield event
 
 
+def ctrl_c_raises() -> bool:
+    """Return whether the first Ctrl-C raises `KeyboardInterrupt` in this thread. Under `asyncio.run` it does not."""
+    in_main = threading.current_thread() is threading.main_thread()
+    return in_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
 def _is_default(handler: Any) -> bool:
     """Return whether Python installed the handler. `asyncio.run` has one that cancels the main task on Ctrl-C."""
     if isinstance(handler, partial):

@@ -13,9 +13,11 @@ from anyio.abc import TaskGroup
 
 from fogactors.bus.base import Bus
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
+from fogactors.calls import release_locals
 from fogactors.core import StopRequested
 from fogactors.core.failure import failure_of
-from fogactors.errors import BusError
+from fogactors.core.signals import ctrl_c_raises
+from fogactors.errors import BusError, leaves
 from fogactors.tasks.executor.jobs import Jobs
 
 T = TypeVar("T")
@@ -61,6 +63,9 @@ class ConcurrentConsumer(ConsumerActor):
                 self._working.add(scope)
                 try:
                     return await work
+                except BaseException as error:
+                    release_locals(error)
+                    raise
                 finally:
                     self._working.discard(scope)
                     if self._jobs.is_closed:  # it may have caught our cancellation, and done half of its work
@@ -75,6 +80,8 @@ class ConcurrentConsumer(ConsumerActor):
 
     def failure_of(self, error: BaseException) -> BaseException | None:
         """Return what a function of the user failed with, or `None` if the end of this actor has cancelled it."""
+        if any(isinstance(each, KeyboardInterrupt) for each in leaves(error)) and not ctrl_c_raises():
+            return error
         return None if self._jobs.is_closed and isinstance(error, asyncio.CancelledError) else failure_of(error)
 
     async def handle(self, message: Any) -> None:

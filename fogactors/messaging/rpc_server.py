@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason, to_json
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason, release_locals, to_json
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
 from fogactors.errors import (
@@ -395,6 +395,8 @@ class _Serving(ConcurrentConsumer):
             if failure is None:
                 raise
             info = error_info(failure)
+            release_locals(error)
+            del failure  # It forms a reference cycle with this frame.
             self._failed(request, brief(info), info.traceback)
             return info
         try:

@@ -286,7 +286,10 @@ class Subscriber(ConcurrentConsumer):
                 if failure is None:
                     raise
                 record_error(error_info(failure))
-                return await self._failed(delivery, wire, failure)
+                try:
+                    return await self._failed(delivery, wire, failure)
+                finally:
+                    del failure  # It forms a reference cycle with this frame.
         self._plan.stats.handled += 1
         await self._plan.seen.mark(wire.event_id)
         return await self._ack(delivery)
@@ -345,6 +348,10 @@ class Subscriber(ConcurrentConsumer):
 
     async def _retry_here(self, delivery: Delivery, wire: WireEvent, wait_s: float) -> None:
         await anyio.sleep(wait_s)
+        if not self.is_stopping:
+            self.start_job(self._retry_now, delivery, wire)
+
+    async def _retry_now(self, delivery: Delivery, wire: WireEvent) -> None:
         begin_by = self._begin_by()
         async with self._slots:
             await self._try(delivery, wire, begin_by)

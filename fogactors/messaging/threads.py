@@ -7,14 +7,13 @@ in the handler, and threads that hang would become ever more.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from typing import Any
 
 import anyio
-from anyio.to_thread import run_sync
 
 from fogactors.tasks.executor.attempt import Thread
+from fogactors.tasks.thread_scope import ThreadScope
 
 
 class Threads:
@@ -58,8 +57,10 @@ class Place:
     async def run(self, call: Callable[[], Any]) -> Any:
         """Run a call, and return or raise what it does. Cancelled, it leaves the place to the thread if that runs."""
         thread = Thread(call)
+        thread.scope = ThreadScope()
         try:
-            await run_sync(thread.run, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(math.inf))
+            # The separate task receives any cancellation as `Task.cancel`, which does not wait for the thread.
+            await asyncio.create_task(thread.scope.run_sync(thread.run))
         except BaseException:
             if not thread.abandon(self._on_abandoned):
                 self._places.release_on_behalf_of(self)

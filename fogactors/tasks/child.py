@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from fogactors.calls import error_info
+from fogactors.calls import error_info, release_locals
 from fogactors.errors import TaskResultError, UnknownTask
 from fogactors.tasks.conversation import correlated
 from fogactors.tasks.frames import (
@@ -181,6 +181,7 @@ def _run(job: Run) -> Outcome:
 
                 returned = asyncio.run(returned)
     except Skip as skip:
+        release_locals(skip)
         return Skipped(error_info(skip).message)
     except BaseException as error:  # also SystemExit and KeyboardInterrupt, which must not end this process
         return _failed(error, policy)
@@ -199,6 +200,7 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
 
 
 def _failed(error: BaseException, policy: RetryPolicy) -> Failed:
+    release_locals(error)
     return Failed(error_info(error), policy.retries(error), error.delay if isinstance(error, Retry) else None)
 
 

@@ -21,6 +21,7 @@ from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
 from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, CoordUnavailable, TaskDefinitionError, TaskResultError
 from fogactors.tasks.frames import is_worker_process
+from fogactors.tasks.thread_scope import ThreadScope
 
 T = TypeVar("T")
 
@@ -116,11 +117,19 @@ class Step:
         with self._named():
             value = self._store and await self._store.get(self._task_id, self._name)
             if value is None:
-                returned = self._call() if self._function.is_async else await anyio.to_thread.run_sync(self._call)
+                returned = self._call() if self._function.is_async else await self._call_in_thread()
                 value = self._encode(await returned if inspect.isawaitable(returned) else returned)
                 if self._store is not None:
                     value = await self._store.put(self._task_id, self._name, value)
             return self._decode(value)
+
+    async def _call_in_thread(self) -> Any:
+        scope = ThreadScope()
+        try:
+            return await scope.run_sync(self._call, anyio.to_thread.current_default_thread_limiter())
+        except asyncio.CancelledError:
+            scope.cancel()
+            raise
 
     def run_blocking(self) -> Any:
         """Do the same in the thread of a task."""

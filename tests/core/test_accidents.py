@@ -66,6 +66,10 @@ async def stray_by_task():
     await asyncio.sleep(0)
 
 
+async def generator_exit():
+    raise GeneratorExit
+
+
 async def panic():
     raise PanicException("called `Option::unwrap()` on a `None` value")
 
@@ -73,7 +77,12 @@ async def panic():
 @pytest.mark.asyncio_loops
 @pytest.mark.parametrize(
     ("stray", "told"),
-    [(stray_by_future, "StrayCancellation"), (stray_by_task, "StrayCancellation"), (panic, "PanicException: called")],
+    [
+        (stray_by_future, "StrayCancellation"),
+        (stray_by_task, "StrayCancellation"),
+        (panic, "PanicException: called"),
+        (generator_exit, "GeneratorExit"),
+    ],
 )
 @pytest.mark.parametrize("where", ["on_start", "handle", "on_stop"])
 async def test_a_base_exception_is_a_failure_of_one_actor_only(tree, script, stray, told, where):

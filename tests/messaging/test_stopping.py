@@ -242,8 +242,8 @@ async def test_a_plain_function_learns_that_its_time_is_over(open_place: OpenPla
 
     def work(endless: bool) -> str:
         try:
-            if endless:  # one wait, because a cancellation between two of them is missed
-                anyio.from_thread.run(anyio.sleep_forever)
+            while endless:
+                anyio.from_thread.run(anyio.sleep, 0.01)
         finally:
             ended.append(endless)
         return "done"

@@ -18,7 +18,7 @@ import anyio
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.calls import error_info
+from fogactors.calls import error_info, release_locals
 from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
@@ -35,6 +35,7 @@ from fogactors.tasks.frames import Done, Failed, Skipped
 from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
 from fogactors.tasks.task import TaskDef
+from fogactors.tasks.thread_scope import ThreadScope
 
 if TYPE_CHECKING:
     from fogactors.tasks.executor.threads import ThreadPool
@@ -167,9 +168,7 @@ class Attempt:
             retryable = definition.retry.retries(error)
             return self._failed(task, definition.retry, error_info(error), retryable, None, reason=reason)
         except Exception as caught:
-            error = caught.error if isinstance(caught, _Raised) else caught
-            asked_s = error.delay if isinstance(error, Retry) else None
-            return self._failed(task, definition.retry, error_info(error), definition.retry.retries(error), asked_s)
+            return self._raised(task, definition.retry, caught.error if isinstance(caught, _Raised) else caught)
         # The work is done, so a value that cannot be stored must not cause another attempt.
         try:
             return self._bounded(Succeeded(definition.encode_result(returned)))
@@ -181,6 +180,10 @@ class Attempt:
         if size <= self._inline_bytes:
             return done
         return Succeeded(_NULL, f"it has {size} bytes, more than {self._inline_bytes}; store it and return where")
+
+    def _raised(self, task: Task, policy: RetryPolicy, error: BaseException) -> Outcome:
+        asked_s = error.delay if isinstance(error, Retry) else None
+        return self._failed(task, policy, error_info(error), policy.retries(error), asked_s)
 
     def _failed(
         self,
@@ -205,14 +208,13 @@ class Attempt:
             if job.cancelling():
                 await asyncio.sleep(0)  # raise here a cancellation that the task has left pending
             return returned
-        except asyncio.CancelledError as error:  # the time limit, the executor, or the task itself
-            if self._limits.is_over(job):
+        except BaseException as error:
+            release_locals(error)
+            if isinstance(error, Exception):
+                raise
+            if isinstance(error, asyncio.CancelledError) and self._limits.is_over(job):
                 raise TimeLimitExceeded(f"it ran longer than its time limit of {limit_s:g} s") from None
-            raise _Raised(error) from error
-        except Exception:
-            raise
-        except BaseException as error:  # sys.exit() in a task must end the task, not the executor
-            raise _Raised(error) from error
+            raise _Raised(error) from error  # sys.exit() in a task must end the task, not the executor
         finally:
             self._limits.end(job)
 
@@ -277,7 +279,7 @@ class _Raised(Exception):
     """An exception of a task that is not an `Exception`, such as `SystemExit`."""
 
     def __init__(self, error: BaseException) -> None:
-        super().__init__(str(error))
+        super().__init__()
         self.error = error
 
 
@@ -305,8 +307,9 @@ class Thread:
         self._on_end: Callable[[], None] | None = None
         self._value: Any = None
         self._error: BaseException | None = None
-        self.scope: anyio.CancelScope | None = None
-        """What `anyio.from_thread` waits in; set by the thread."""
+        """Reset once it is raised or abandoned, because its traceback forms a reference cycle with this object."""
+        self.scope: ThreadScope | None = None
+        """The scope that `abandon` cancels. It must be set before `run` is called."""
 
     @property
     def is_abandoned(self) -> bool:
@@ -323,11 +326,13 @@ class Thread:
         try:
             self._value = fn(*args, **kwargs)
         except BaseException as error:  # not raised here: a future refuses StopIteration, and SystemExit ends the loop
+            release_locals(error)
             self._error = error
         with self._lock:
             self._state = "ended"
             on_end = self._on_end
         if on_end is not None:
+            self._error = None
             with suppress(RuntimeError):  # the loop has ended
                 self._loop.call_soon_threadsafe(on_end)
 
@@ -342,11 +347,14 @@ class Thread:
                 if self.scope is not None:
                     self.scope.cancel()
                 return True
-            self._state = "dropped"
+            self._state, self._error = "dropped", None
             return False
 
     def result(self) -> Any:
         """Return or raise what the function returned or raised, which may be any `BaseException`."""
         if self._error is not None:
-            raise self._error
+            try:
+                raise self._error
+            finally:
+                self._error = None
         return self._value

@@ -10,14 +10,48 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import anyio
+
+from fogactors.tasks.garbage import collector
 
 CANCEL_AGAIN_S: Final = 1.0
 """A function may catch a cancellation and go on. Then it is cancelled again after this time."""
 
 Job = asyncio.Task[None]
+
+
+class _GuardedCoroutine:
+    """A coroutine wrapper that converts the `GeneratorExit` of an awaited future to `RuntimeError`.
+
+    asyncio throws a future's exception into the task that awaits it. For `GeneratorExit`, Python closes all nested
+    coroutines instead of propagating it, so the job could not settle its message.
+    """
+
+    __slots__ = ("_coroutine", "send")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._coroutine = coroutine
+        self.send = coroutine.send
+
+    def throw(self, error: BaseException) -> Any:
+        try:
+            if isinstance(error, GeneratorExit):
+                cause, error = error, RuntimeError("an awaited task or thread raised GeneratorExit")
+                error.__cause__ = cause
+            return self._coroutine.throw(error)
+        finally:
+            del error  # It forms a reference cycle with this frame.
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Any:
+        return self._coroutine.__await__()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)  # anyio and debuggers read `cr_frame` and similar attributes.
 
 
 class Jobs:
@@ -41,8 +75,9 @@ class Jobs:
 
     def start(self, work: Coroutine[Any, Any, None], name: str | None = None) -> Job:
         """Run a coroutine beside the others."""
+        guarded = cast("Coroutine[Any, Any, None]", _GuardedCoroutine(work))
         # `create_task` of uvloop takes a microsecond more.
-        job = asyncio.Task(work, loop=self.loop, name=name, context=self._context.copy())
+        job = asyncio.Task(guarded, loop=self.loop, name=name, context=self._context.copy())
         self._jobs.add(job)
         job.add_done_callback(self._ended)
         return job
@@ -77,6 +112,7 @@ class Jobs:
 
     def _ended(self, job: Job) -> None:
         self._jobs.discard(job)
+        collector.check()
         if not job.cancelled() and isinstance(error := job.exception(), Exception) and not self.is_closed:
             self._failed(error)
         if self._idle is not None and not self._jobs:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import deque
 from contextvars import Context, copy_context
 from queue import Empty, SimpleQueue
 from typing import Any
 
-import anyio
-import anyio.to_thread
-
 from fogactors.tasks.executor.attempt import Thread
+from fogactors.tasks.thread_scope import ThreadScope, current_scope
 
 try:
     from sniffio import current_async_library_cvar as library_marker
@@ -67,9 +64,7 @@ class ThreadPool:
 
     async def _host_thread(self) -> None:
         try:
-            with anyio.CancelScope() as scope:
-                unlimited = anyio.CapacityLimiter(math.inf)
-                await anyio.to_thread.run_sync(self._work, scope, abandon_on_cancel=True, limiter=unlimited)
+            await ThreadScope().run_sync(self._work)
         except RuntimeError as error:  # no further thread can be started
             try:
                 call = self._calls.get_nowait()
@@ -81,13 +76,15 @@ class ThreadPool:
 
     # -- in a thread
 
-    def _work(self, scope: anyio.CancelScope) -> None:
+    def _work(self) -> None:
+        scope = current_scope.get()
         while True:
             call: Any = self._calls.get()
             if call is None:
                 return
             context, thread, done = call
             thread.scope = scope
+            context.run(current_scope.set, scope)
             context.run(thread.run)
             if thread.is_abandoned:
                 return

@@ -1,0 +1,63 @@
+"""Garbage collection that is triggered by memory growth.
+
+Python schedules collections by counting objects, so a few reference cycles that hold large buffers can exhaust the
+memory before it runs one. Like Go's collector (`GOGC`), this one runs when the process has grown by a fixed ratio.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import time
+from contextlib import suppress
+from typing import Final
+
+import psutil
+
+CHECK_INTERVAL_S: Final = 0.05
+MIN_GROWTH_BYTES: Final = 32 << 20
+GROWTH_RATIO: Final = 0.25
+BACKOFF_FACTOR: Final = 50
+"""After a collection that frees little, checks pause for this multiple of its CPU time."""
+
+
+class Collector:
+    """A trigger for full collections. It has no timer, so an idle process does no work."""
+
+    def __init__(self) -> None:
+        self._baseline = math.inf
+        """The smallest resident size since the last collection, in bytes."""
+        self._next_check = -math.inf
+
+    def check(self) -> None:
+        """Collect garbage if the process has grown enough, unless the application has disabled the collector."""
+        now = time.monotonic()
+        if now >= self._next_check and gc.isenabled():
+            self._next_check = now + CHECK_INTERVAL_S
+            with suppress(psutil.Error, OSError):  # For example, the process has run out of file descriptors.
+                self._collect_if_grown()
+
+    def _collect_if_grown(self) -> None:
+        process = psutil.Process()
+        size = process.memory_info().rss
+        self._baseline = min(self._baseline, size)
+        if size - self._baseline < max(MIN_GROWTH_BYTES, GROWTH_RATIO * self._baseline):
+            return
+        started = time.thread_time()
+        gc.collect()
+        _trim_heap()
+        self._baseline = process.memory_info().rss
+        if size - self._baseline < MIN_GROWTH_BYTES / 2:
+            self._next_check += BACKOFF_FACTOR * (time.thread_time() - started)
+
+
+def _trim_heap() -> None:
+    """Return free memory to the system. glibc may keep it otherwise, and each collection would raise the baseline."""
+    if psutil.LINUX:
+        import ctypes
+
+        with suppress(AttributeError):  # musl has no such function.
+            ctypes.CDLL(None).malloc_trim(0)
+
+
+collector: Final = Collector()
