@@ -12,6 +12,7 @@ import pytest_asyncio
 
 from fogactors.tasks.executor.attempt import Thread
 from fogactors.tasks.executor.threads import ThreadPool
+from fogactors.tasks.thread_scope import ThreadScope
 
 pytestmark = pytest.mark.asyncio
 
@@ -86,3 +87,26 @@ async def test_an_idle_thread_keeps_nothing_of_its_last_call(pool):
         while known() is not None:
             gc.collect()
             await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("use_uvloop", [False, True])
+@pytest.mark.parametrize("has_factory", [False, True])
+async def test_cancellation_works_with_any_loop_and_task_factory(use_uvloop, has_factory):
+    created = []
+
+    def factory(loop, coro, **options):
+        created.append(asyncio.Task(coro, loop=loop, **options))
+        return created[-1]
+
+    def work(scope):
+        anyio.from_thread.run_sync(scope.cancel)
+        with pytest.raises(asyncio.CancelledError):
+            anyio.from_thread.run(anyio.sleep, 0)
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(factory if has_factory else None)
+        scope = ThreadScope()
+        await scope.run_sync(lambda: work(scope))
+        assert len(created) == has_factory
+
+    await asyncio.to_thread(anyio.run, main, backend_options={"use_uvloop": use_uvloop})
