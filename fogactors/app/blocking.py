@@ -6,17 +6,20 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from fogactors.app.service import BLOCKED_S, loop_blocked, started_in
+from fogactors.calls import from_json
 from fogactors.errors import FogError
 from fogactors.messaging.blocking.face import Face
 from fogactors.messaging.blocking.handle import FlowHandle, Handle
 from fogactors.messaging.blocking.loop import check_thread
+from fogactors.messaging.event import Event
+from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
+    from functools import partial
 
     from fogactors.app.service import Service
-    from fogactors.messaging.event import Event
     from fogactors.messaging.remote import RemoteFunction
     from fogactors.tasks.task import TaskCall, TaskDef
 
@@ -60,10 +63,15 @@ class BlockingService(Face["Service"]):
                 raise loop_blocked() from None
             return returned.result()
 
+    def _restore_handle(self, stored: bytes, call: partial[Any]) -> Handle[Any]:
+        handle = call.args[0].restore_handle(from_json(stored, str), self._service)
+        return FlowHandle(self, handle) if isinstance(call.args[0], Flow) else Handle(self, handle)
+
     @overload
     def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
     @overload
     def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    @step_decoder(_restore_handle)
     def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of a task; returns when the broker has it. Or submit a flow, as `Flow.submit` does."""
         if not isinstance(task, Flow):
@@ -78,6 +86,7 @@ class BlockingService(Face["Service"]):
             raise
         return FlowHandle(self, submission.handle(self._service))
 
+    @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
     def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Publish many calls, such as `charge.call(order) for order in orders`; returns when the broker has all."""
         ready = list(calls)  # here, because a generator may only work in this thread
@@ -95,6 +104,7 @@ class BlockingService(Face["Service"]):
         """Publish an event to all that subscribe to its type; returns when the broker has it."""
         return self.ask(lambda service: service.publish(event_type, data))
 
+    @step_decoder(lambda self, stored, call: call.args[0].decode_result(stored))
     def call(self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function of a service, wherever it runs, and return its answer."""
         return self.ask(lambda _: function.call(*args, **kwargs))

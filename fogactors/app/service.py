@@ -53,7 +53,7 @@ import anyio
 from anyio.lowlevel import RunVar
 from msgspec.structs import replace
 
-from fogactors.calls import Function
+from fogactors.calls import Function, from_json
 from fogactors.errors import (
     BusError,
     ConfigError,
@@ -62,6 +62,7 @@ from fogactors.errors import (
     TaskDefinitionError,
     TopologyMismatch,
 )
+from fogactors.tasks.context import step_decoder
 from fogactors.tasks.conversation import correlation_id
 from fogactors.tasks.frames import is_worker_process
 from fogactors.tasks.handle import Handle
@@ -701,6 +702,7 @@ class Service:
     async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
     @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
     async def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of a task; returns when the broker has it. `charge.submit(...)` does the same.
 
@@ -722,6 +724,7 @@ class Service:
         handle = await self._send(lambda link: link.submitter.submit(definition, *args, **kwargs))
         return handle.of(self)
 
+    @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Publish many calls: `await shop.submit_many(charge.call(order) for order in orders)`.
 
@@ -782,6 +785,7 @@ class Service:
 
     # -- events and calls
 
+    @step_decoder(lambda self, stored, _: _decode_event(stored))
     async def publish(self, event_type: str, data: Any = None) -> Event[Any]:
         """Publish an event to all that subscribe to its type, in whatever service; returns when the broker has it.
 
@@ -888,6 +892,12 @@ def _caller_directory() -> Path:
     while frame is not None and frame.f_globals is globals():
         frame = frame.f_back
     return Path(frame.f_globals.get("__file__") or "" if frame else "").parent
+
+
+def _decode_event(stored: bytes) -> Event[Any]:
+    from fogactors.messaging.event import Event
+
+    return from_json(stored, Event)
 
 
 def _is_flow(given: object) -> bool:

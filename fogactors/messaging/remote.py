@@ -10,6 +10,7 @@ from msgspec import Raw
 
 from fogactors.calls import Arguments, Decoder, Function
 from fogactors.errors import WireError
+from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
 
 CALL_S = 30.0
@@ -70,6 +71,7 @@ class RemoteFunction(Generic[P, R, C]):
         derived._timeout = timeout
         return derived
 
+    @step_decoder(lambda self, stored, _: self.decode_result(stored))
     async def call(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Have a worker run the function, and return its answer.
 
@@ -86,6 +88,10 @@ class RemoteFunction(Generic[P, R, C]):
             raise WireError(f"call of {self.name}: {error}") from error
         returned = await self._calls(self.name, request, timeout=self._timeout, returns=self._answer.ready())
         return cast("R", returned)
+
+    def decode_result(self, raw: bytes) -> R:
+        """Decode JSON by the function's return annotation. Raises `ValueError` if it does not match."""
+        return self._answer.decode(raw)
 
     def ready(self) -> None:
         """Look up the types that the annotations name. Raises `ConfigError`."""

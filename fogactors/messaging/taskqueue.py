@@ -31,7 +31,7 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import MAX_BODY
-from fogactors.calls import BAD_VALUE, Function, reason, to_json
+from fogactors.calls import BAD_VALUE, Function, from_json, reason, to_json
 from fogactors.coord.base import RESULT_TTL_S, Coord
 from fogactors.coord.memory import MemoryCoord
 from fogactors.core import Events
@@ -50,7 +50,7 @@ from fogactors.messaging import compat, work
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.stores import NO_STORE, Storeless, close_store, make_store
 from fogactors.tasks.client import Submitter
-from fogactors.tasks.context import Reporting, keep
+from fogactors.tasks.context import Reporting, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.handle import Handle
 from fogactors.tasks.idempotency import IDEMPOTENCY_TTL_S
@@ -268,6 +268,7 @@ class TaskQueue(Connected, TaskQueueOptions):
 
     # -- submitting
 
+    @step_decoder(lambda self, stored, _: self.handle(from_json(stored, str)))
     async def submit(
         self,
         task_type: str,

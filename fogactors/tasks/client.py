@@ -17,6 +17,7 @@ from msgspec import Raw
 
 from fogactors.bus import MemoryBus
 from fogactors.bus.base import Bus, Message
+from fogactors.calls import from_json
 from fogactors.coord.base import RESULT_TTL_S, Coord, done_channel
 from fogactors.coord.flows import FlowStore
 from fogactors.core.owner import OwnedTaskGroup
@@ -30,6 +31,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import Priority, Task, TaskResult
+from fogactors.tasks.context import step_decoder
 from fogactors.tasks.conversation import causation_id, correlation_id
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
@@ -149,6 +151,7 @@ class Submitter:
         if self._history is not None:
             await self._history.close()
 
+    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of a task, and return its handle when the broker has confirmed it.
 
@@ -173,6 +176,7 @@ class Submitter:
             )
         return await self._submit(task.call(*args, **kwargs))
 
+    @step_decoder(lambda self, stored, _: [Handle[Any](each, None, self) for each in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Publish many calls: `await submitter.submit_many(charge.call(order) for order in orders)`.
 

@@ -21,9 +21,26 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound="Callable[..., Any]")
 
 NOTE_LIMIT: Final = 500
 """Characters of a progress note. It is part of every answer about the task."""
+
+
+def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
+    """Specify how `Context.step` decodes the result of a method whose return annotation is not enough.
+
+    For example, a handle is stored as an ID, and must be attached to its service again.
+
+    Args:
+        decode: takes the method's object, the stored JSON and the step's call, and returns the result.
+    """
+
+    def mark(method: F) -> F:
+        vars(method)["step_decoder"] = decode
+        return method
+
+    return mark
 
 
 class Reporting:
@@ -122,7 +139,7 @@ class Context(Reporting):
             kwargs: the same, by name.
 
         Returns:
-            The result after its way through JSON, as the return annotation of `fn` says.
+            The stored JSON, decoded by the return annotation of `fn`. A `submit` method returns its handle.
 
         Raises:
             TaskDefinitionError: the name is invalid or used twice, or the task runs in a worker process.

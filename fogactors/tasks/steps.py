@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_args, get_origin
 
 import anyio
 import anyio.to_thread
@@ -21,6 +21,7 @@ from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
 from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, CoordUnavailable, TaskDefinitionError, TaskResultError
 from fogactors.tasks.frames import is_worker_process
+from fogactors.tasks.handle import Handle
 from fogactors.tasks.thread_scope import ThreadScope
 
 T = TypeVar("T")
@@ -109,8 +110,7 @@ class Step:
         if task_id and is_worker_process():
             raise function.refused("a worker process cannot reach the store; define the task without process=True")
         self._function = function
-        self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
-        self._result.ready()  # before the work is done
+        self._decode_result = _decoder_for(function, call)
 
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
@@ -170,10 +170,27 @@ class Step:
     def _decode(self, value: str) -> Any:
         """Decode also a fresh result, so that the first attempt sees the same value as a later one."""
         try:
-            return self._result.decode(value.encode())
+            return self._decode_result(value.encode())
         except BAD_VALUE as error:
             text = f"step {self._name!r}: its result is not what its annotation says: {reason(error)}"
             raise TaskResultError(text) from error
+
+
+def _decoder_for(function: Function, call: partial[Any]) -> Callable[[bytes], Any]:
+    """Return the decoder of a step's result. Raises `TaskDefinitionError` if no result could be decoded."""
+    if inspect.ismethod(method := call.func) and (decode := getattr(method, "step_decoder", None)):
+        return lambda stored: decode(method.__self__, stored, call)
+    decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
+    if _contains_handle(decoder.ready()):
+        raise function.refused(
+            "a Handle is stored as its ID; annotate it as str, or pass the submit method: ctx.step(name, task.submit)"
+        )
+    return decoder.decode
+
+
+def _contains_handle(hint: Any) -> bool:
+    kind = get_origin(hint) or hint
+    return (isinstance(kind, type) and issubclass(kind, Handle)) or any(map(_contains_handle, get_args(hint)))
 
 
 def _is_in_event_loop() -> bool:

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Para
 from msgspec import UNSET, MsgspecError, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, reason, to_json
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, from_json, reason, to_json
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, TaskResultError, WireError
 from fogactors.messages import PRIORITIES
-from fogactors.tasks.context import About, Context
+from fogactors.tasks.context import About, Context, step_decoder
 from fogactors.tasks.limits import Limit
 from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.resources import Use, with_resources
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from fogactors.messages import Priority, Task
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.flows.handle import FlowHandle
-    from fogactors.tasks.handle import Handle
+    from fogactors.tasks.handle import FollowsTasks, Handle
 
 
 P = ParamSpec("P")
@@ -240,6 +240,7 @@ class TaskDef(Generic[P, R]):
             raise TaskArgumentError(f"task {self.name}: {error}") from error
         return PartialCall(self, args, tuple(name for name in self.parameters if name not in kwargs))
 
+    @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.service))
     async def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Publish a call of the task to its service, and return when the broker has confirmed it.
 
@@ -252,6 +253,12 @@ class TaskDef(Generic[P, R]):
                 f"task {self.name} belongs to no service; define it with `@service.task`, or use a `Submitter`"
             )
         return await self.service.submit(self, *args, **kwargs)
+
+    def restore_handle(self, task_id: str, submitter: FollowsTasks) -> Handle[R]:
+        """Return the handle of an earlier call of this task, for `Context.step`."""
+        from fogactors.tasks.handle import Handle  # Worker processes start without it.
+
+        return Handle(task_id, self, submitter, name=self.name)
 
     def options(
         self,

@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import anyio
+import anyio.to_thread
 import pytest
 
-from fogactors import Context, Service
+from fogactors import Context, Handle, Service, gather
 from fogactors.errors import TaskFailed
 from fogactors.tasks import steps
 from fogactors.tasks.events import TaskDeadLettered, TaskEnded
@@ -159,6 +160,10 @@ async def test_a_worker_process_has_no_steps():
             await (await in_process.submit()).result(timeout=30)
 
 
+async def submit_all() -> list[Handle[int]]:
+    return [await pay.submit(1)]
+
+
 async def twice(ctx, _):
     for cents in (1, 2):
         await ctx.step("a", charge, cents)
@@ -173,6 +178,7 @@ async def twice(ctx, _):
         (lambda ctx, _: ctx.blocking_step("a", time.time), "use `await ctx.step(...)`"),
         (lambda ctx, _: ctx.step("a", lambda: ctx), "step 'a' ran, but its result cannot be stored"),
         (lambda ctx, _: ctx.step("a", lambda: "x" * 70_000), "more than 65536"),
+        (lambda ctx, _: ctx.step("a", submit_all), "a Handle is stored as its ID"),
         (lambda ctx, _: ctx.step("a", mistyped), "not what its annotation says"),
     ],
 )
@@ -199,3 +205,63 @@ async def test_a_task_that_a_step_has_submitted_is_not_submitted_by_the_retry():
     async with shop.testing():
         await (await fulfil.submit()).result(timeout=30)
     assert sent == [1]
+
+
+async def values_of_two_attempts(use_steps):
+    """Return the results of `await use_steps(ctx, service, task, remote)` in a failed attempt and in its retry."""
+    service, values = Service("other"), []
+    task, remote = service.task(charge), service.rpc(charge)
+
+    @service.task(retry=1)
+    async def parent(ctx: Context = Context()) -> None:
+        values.append(await use_steps(ctx, service, task, remote))
+        assert ctx.attempt == 2
+
+    async with service.testing():
+        await (await parent.submit()).result(timeout=30)
+    return values
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        (lambda _, task: (task.submit, 7), Receipt(7)),
+        (lambda _, task: (task.options(priority="high").submit, 7), Receipt(7)),
+        (lambda service, task: (service.submit, task, 7), Receipt(7)),
+        (lambda _, task: (gather(task.call(cents) for cents in [7]).submit,), [Receipt(7)]),
+    ],
+    ids=["task", "options", "service", "flow"],
+)
+async def test_submit_step_returns_a_typed_handle_in_every_attempt(call, expected):
+    async def use_steps(ctx, service, task, _):
+        return await (await ctx.step("a", *call(service, task))).result(timeout=10)
+
+    assert await values_of_two_attempts(use_steps) == [expected] * 2
+    assert charged == [7]
+
+
+async def test_blocking_submit_step_returns_a_blocking_handle():
+    def use_steps(ctx, service, task, _):
+        return anyio.to_thread.run_sync(lambda: ctx.blocking_step("a", service.blocking.submit, task, 7).result(10))
+
+    assert await values_of_two_attempts(use_steps) == [Receipt(7)] * 2
+    assert charged == [7]
+
+
+async def test_submit_many_step_returns_handles():
+    async def use_steps(ctx, service, task, _):
+        (handle,) = await ctx.step("a", service.submit_many, [task.call(7)])
+        return await handle.result(timeout=10, returns=Receipt)
+
+    assert await values_of_two_attempts(use_steps) == [Receipt(7)] * 2
+    assert charged == [7]
+
+
+async def test_publish_step_returns_the_same_event():
+    first, second = await values_of_two_attempts(lambda ctx, service, *_: ctx.step("a", service.publish, "paid"))
+    assert first.event_id == second.event_id
+
+
+async def test_call_step_returns_a_typed_reply():
+    assert await values_of_two_attempts(lambda ctx, _, __, remote: ctx.step("a", remote.call, 7)) == [Receipt(7)] * 2
+    assert charged == [7]

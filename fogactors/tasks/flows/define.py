@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
 
+from fogactors.calls import from_json
 from fogactors.coord.flows import END, START, Node
 from fogactors.errors import FlowDefinitionError
+from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.fit import fits, type_name
+from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows
 from fogactors.tasks.flows.results import Outcome, paged_type
 from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
-
-if TYPE_CHECKING:
-    from fogactors.tasks.flows.handle import FlowHandle
 
 R = TypeVar("R")
 
@@ -40,6 +40,7 @@ class Flow(Generic[R]):
     def __repr__(self) -> str:
         return f"<flow {self.name}>"
 
+    @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.first.service))
     async def submit(self) -> FlowHandle[R]:
         """Submit the flow to the service of its tasks, and return when the store has all of it.
 
@@ -52,6 +53,13 @@ class Flow(Generic[R]):
         if self.first.service is None:
             raise FlowDefinitionError(f"task {self.first.name} belongs to no service; define it with `@service.task`")
         return await self.first.service.submit(self)
+
+    def restore_handle(self, flow_id: str, service: FollowsFlows) -> FlowHandle[R]:
+        """Return the handle of an earlier submission of this flow, for `Context.step`."""
+        plan = Plan(self, is_trial=True)
+        for _ in plan:  # Iterating determines the result type.
+            pass
+        return FlowHandle(flow_id, service, name=self.name, returns=plan.returns)
 
 
 Step: TypeAlias = TaskDef[..., R] | TaskCall[R] | PartialCall[R] | Flow[R]
