@@ -90,6 +90,11 @@ class State(Struct, kw_only=True, omit_defaults=True):
     errors: list[dict[str, str]] = []
     worker_ids: list[str] = []
 
+    def _finished_at(self, ended: messages.TaskResult) -> datetime:
+        finished = ended.finished if settings.USE_TZ else timezone.make_naive(ended.finished)
+        # The start is measured by the worker's clock, which may be ahead of the store's.
+        return max(finished, self.last_attempted_at or finished, key=_aware)
+
     def result(self, task: Task, id: str, ended: messages.TaskResult | None = None) -> TaskResult:  # noqa: A002
         """Return it as Django's. `ended`: the record of the task's end."""
         status, errors = TaskResultStatus(self.status), self.errors
@@ -111,7 +116,7 @@ class State(Struct, kw_only=True, omit_defaults=True):
             status=status,
             enqueued_at=self.enqueued_at,
             started_at=self.started_at,
-            finished_at=ended and (ended.finished if settings.USE_TZ else timezone.make_naive(ended.finished)),
+            finished_at=ended and self._finished_at(ended),
             last_attempted_at=self.last_attempted_at,
             args=self.args,
             kwargs=self.kwargs,
