@@ -27,6 +27,8 @@ GRACE_S: Final = 1.0
 FLOOD_GRACE_S: Final = 0.1
 """The grace period right after an eviction. It is short, so that a flood drains from the backlog quickly."""
 RETRY_S: Final = 0.01
+GRACE_WAITS: Final = 8
+"""A grace period also spans this many waits of `RETRY_S`, because no client can log in while the loop is blocked."""
 ACCEPT_BATCH: Final = 16
 """Connections accepted per iteration of the event loop."""
 
@@ -75,17 +77,18 @@ def _pending_limit() -> int:
 
 
 class _Listener:
-    """The accept loop. `pending` maps connections to the time at which they were accepted, oldest first."""
+    """The accept loop. `pending` maps connections to the time and the wait count at their arrival, oldest first."""
 
     def __init__(self, factory: ProtocolFactory, max_bytes: int, ssl: SSLContext | None) -> None:
         self.loop = asyncio.get_running_loop()
         self.factory = factory
         self.max_bytes = max_bytes
         self.ssl = ssl
-        self.pending: dict[_Connection, float] = {}
+        self.pending: dict[_Connection, tuple[float, int]] = {}
         self.handshakes: set[asyncio.Task[None]] = set()
         self._limit = _pending_limit()
         self._evicted_at = -math.inf
+        self._waits = 0
 
     async def run(self, sock: socket.socket) -> None:
         sock.setblocking(False)
@@ -103,7 +106,7 @@ class _Listener:
     def _accept(self, sock: socket.socket) -> None:
         client, address = sock.accept()
         connection = _Connection(self, client, address[0])
-        self.pending[connection] = self.loop.time()
+        self.pending[connection] = self.loop.time(), self._waits
         handshake = self.loop.create_task(connection.open())
         self.handshakes.add(handshake)
         handshake.add_done_callback(self.handshakes.discard)
@@ -114,7 +117,9 @@ class _Listener:
             [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
             oldest, now = next(each for each in self.pending if each.host == host), self.loop.time()
             grace_s = FLOOD_GRACE_S if now - self._evicted_at < GRACE_S else GRACE_S
-            if now - self.pending[oldest] < grace_s:
+            accepted_at, waits = self.pending[oldest]
+            if now - accepted_at < grace_s or self._waits - waits < GRACE_WAITS:
+                self._waits += 1
                 await asyncio.sleep(RETRY_S)
             else:
                 self._evicted_at = now

@@ -125,6 +125,14 @@ async def test_burst_beyond_the_limit_waits_and_succeeds(configure):
 
 
 @on_both_loops
+async def test_slow_event_loop_does_not_evict_clients_before_serving_them(configure):
+    configure("GRACE_S", 0)  # As if the loop had been blocked for the whole grace period.
+    async with echoing() as (connect, _):
+        for client in [connect(b"!") for _ in range(3 * LIMIT)]:
+            assert await receive(client) == b"!"
+
+
+@on_both_loops
 async def test_input_beyond_the_budget_is_delivered_only_after_login(configure):
     async with echoing() as (connect, opened):
         client = connect(b"12345678rest")
