@@ -4,6 +4,7 @@ A *link directory* contains symbolic links to instance files:
 
     up.json             the instance that commands and new services use
     services/<name>     the instance that a service has used
+    durable             the project's last instance that had a data directory
 
 Links outlive the instance. A client whose service has a link therefore waits or fails while the instance is stopped,
 and never falls back to an in-memory broker.
@@ -15,11 +16,13 @@ the code is installed. `FOGACTORS_RUNTIME_DIR` replaces both.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import logging
 import os
 import stat
 import sys
+import tempfile
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -42,44 +45,49 @@ _log: Final = logging.getLogger("fogactors.service")
 # -- finding an instance
 
 
-def find_for_command(service: str = "") -> Path | None:
-    """Return the link that a command or the worker of `service` must follow, or `None` if there is none."""
-    for directory in _project_directories(Path()):
-        if _exists(link := _first_link([directory], service) or directory / INSTANCE_FILE):
-            return link
-    return _first_link(_user_directories(), service) or _first_running(_user_directories())
-
-
-def find_for_client(service: str, origin: Path) -> Path | None:
-    """Return the link that a client must follow, or `None` if the service may run in memory.
+def find(service: str = "", origin: Path = Path()) -> Path | None:
+    """Return the link that a service must follow, or `None` if neither it nor its project has used `fogactors up`.
 
     Args:
-        service: The name of the service.
+        service: The name of the service, or an empty string for the project's instance.
         origin: The directory of the module that defines the service.
     """
-    projects = _project_directories(origin, *map(Path, sys.path[:1]), Path())
-    if link := _first_link(projects, service):
-        return link
-    if link := _first_link(_user_directories(), service):
-        if (last := read_instance(link)) and not _target(origin).is_relative_to(last.project):
-            _log.warning("service %s uses the `fogactors up` of another directory, %s", service, last.project)
-        return link
-    return _first_running(projects[:1])
+    # Code that is installed outside its project is matched through the main script and the working directory.
+    own, others = (
+        _project_directories(origin),
+        _project_directories(*map(Path, sys.path[:1]), Path()) if service else [],
+    )
+    links = [link for each in own for link in (*_service_links([each], service), each / INSTANCE_FILE)]
+    links += _service_links([*others, *_user_directories()], service)
+    links += [each / INSTANCE_FILE for each in others]
+    return next(filter(_exists, links), None) or _running_legacy_file()
 
 
-async def attach(link: Path, service: str, wait_s: float) -> Instance:
-    """Wait until the linked instance is running, and record that `service`, if not empty, uses it.
+def find_for_command(service: str = "") -> Path | None:
+    """Return the link for a command or worker. Outside any project, use the user's running instance."""
+    return find(service) or next(filter(_is_running, (each / INSTANCE_FILE for each in _user_directories())), None)
+
+
+async def attach(link: Path, service: str, wait_s: float, origin: Path = Path()) -> Instance:
+    """Wait up to `wait_s` seconds for the linked instance, then `use` it."""
+    deadline = anyio.current_time() + wait_s
+    while running_instance(link) is None and anyio.current_time() < deadline:  # noqa: ASYNC110
+        await anyio.sleep(POLL_S)
+    return use(link, service, origin)
+
+
+def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
+    """Return the linked instance, and record that `service`, if not empty, uses it.
 
     Raises:
-        BusUnavailable: The instance did not start within `wait_s` seconds.
+        BusUnavailable: The instance is not running.
         ConfigError: The instance belongs to another user.
     """
-    deadline = anyio.current_time() + wait_s
-    while (instance := running_instance(link)) is None:
-        if anyio.current_time() >= deadline:
-            raise BusUnavailable(not_running(link, service))
-        await anyio.sleep(POLL_S)
-    if service:
+    if (instance := running_instance(link)) is None:
+        raise BusUnavailable(_not_running(link, service))
+    if instance.project:  # Instances of earlier versions have no project and no links.
+        if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
+            _log.warning("using the `fogactors up` of another directory, %s", instance.project)
         _link_service(service, _target(link), instance)
     return instance
 
@@ -88,14 +96,13 @@ def remember(service: str, url: str) -> None:
     """Record that a service uses a local instance through a configured URL, for its clients that lack the URL."""
     with suppress(ConfigError):
         link = find_for_command(service)
-        if link and (instance := running_instance(link)) and instance.url == url:
+        if link and (instance := running_instance(link)) and instance.project and instance.url == url:
             _link_service(service, _target(link), instance)
 
 
-def not_running(link: Path, service: str = "") -> str:
+def _not_running(link: Path, service: str = "") -> str:
     """Return the error message for a link whose instance is stopped."""
-    last = read_instance(link)
-    where = f" in {last.project}" if last and last.project else ""
+    where = f" in {project}" if (project := _project_of(link)) else ""
     subject, command = (f"service {service}", f"forget {service}") if service else ("this project", "forget")
     return (
         f"{subject} uses `fogactors up`, which is not running (data directory: {_target(link).parent}); "
@@ -121,11 +128,13 @@ def data_directory(services: Sequence[str] = ()) -> Path:
         ConfigError: The user has no home directory.
     """
     project, *user = _link_directories(Path.cwd())
-    links = [*(_service_link(project, name) for name in services), project / INSTANCE_FILE]
-    # A running instance that this project has no link to serves another project with the same service name.
-    links += [link for each in user for name in services if not _is_running(link := _service_link(each, name))]
+    links = [*_service_links([project], *services), project / "durable"]
+    for link in _service_links(user, *services):
+        # A stopped instance that ran the service is its previous release. A running one belongs to another project.
+        if (last := read_instance(link)) and link.name in last.services and not _is_running(link):
+            links.append(link)
     for link in filter(_is_own, links):
-        if _exists(_target(link).with_name(JOURNAL_FILE)):
+        if _is_durable(link):
             return _target(link).parent
     base = _xdg("XDG_DATA_HOME", ".local/share")
     if base is None:
@@ -151,53 +160,72 @@ def register(path: Path, services: Sequence[str]) -> list[str]:
         Warnings for the operator.
     """
     path, directories = _target(path), _link_directories(Path.cwd())
+    services = services or [link.name for link in _all_service_links(directories[0])]
+    before = {name: _target(link) for name in services or [""] if (link := find(name))}
     warnings: list[str] = []
-    for name in services or _linked_services(directories[0]):
-        previous = _service_link(directories[0], name)
-        if _exists(previous) and (other := _target(previous)) != path:
-            if _is_running(previous):
-                warnings.append(f"clients of service {name} still use the running instance in {other.parent}")
-            elif _exists(other.with_name(JOURNAL_FILE)):
-                warnings.append(f"service {name} previously used {other.parent}; tasks queued there are not moved")
-        for directory in directories:
-            _write_link(directory, _service_link(directory, name), path)
     for directory in directories:
-        _write_link(directory, directory / INSTANCE_FILE, path)
-    default = find_for_command()
-    if default is None or _target(default) != path:
-        warnings.append(f"commands will not find this instance; set FOGACTORS_URL to the URL in {path}")
+        links = [*_service_links([directory], *services), directory / INSTANCE_FILE]
+        if directory == directories[0] and _is_durable(path):
+            links.append(directory / "durable")
+        try:
+            for link in links:
+                # A copy of a project must not keep its links to the original's instance.
+                is_copied = directory.name == PROJECT_LINKS and _project_of(link) != str(Path.cwd())
+                if is_copied or not _is_running(link):
+                    _write_link(directory, link, path)
+        except OSError as error:
+            warnings.append(f"cannot write to {directory} ({error.strerror}); set FOGACTORS_URL for clients")
+    for name, previous in before.items():
+        subject = f"service {name}" if name else "this project"
+        if (link := find(name)) and _target(link) != path:
+            warnings.append(f"clients of {subject} still use the instance in {previous.parent}")
+        elif previous != path and _is_durable(previous):
+            warnings.append(_moved(subject, previous))
     return warnings
 
 
-def legacy_instance() -> Instance | None:
-    """Return the stopped instance of an earlier version, which kept its file in the runtime directory."""
-    files = (directory / INSTANCE_FILE for directory in _user_directories())
-    stopped = (path for path in files if _is_own(path) and not path.is_symlink() and not _is_running(path))
-    return next(map(read_instance, stopped), None)
-
-
-def forget(services: Sequence[str]) -> list[Path]:
-    """Remove the links of these services, or by default those of the current project. Return the removed links.
+def forget(service: str = "") -> list[Path]:
+    """Remove all links to the instance of a service, or of the current project. Return the removed links.
 
     Raises:
-        ConfigError: A linked instance is running, or a link cannot be removed.
+        ConfigError: The instance is running, or a link cannot be removed.
     """
-    projects = _project_directories(Path())[:1]
-    links = [] if services else [directory / INSTANCE_FILE for directory in projects]
-    for name in services or [name for directory in projects for name in _linked_services(directory)]:
-        found = [link for each in (*projects, *_user_directories()) if _exists(link := _service_link(each, name))]
-        if found and (last := read_instance(found[0])):
-            found.append(_service_link(_link_directories(Path(last.project))[0], name))
-        links += [link for link in found if _target(link) == _target(found[0])]
-    links = list(filter(_exists, dict.fromkeys(links)))
-    if running := next(filter(None, map(running_instance, links)), None):
+    if (found := find(service)) is None:
+        return []
+    if running := running_instance(found):
         raise ConfigError(f"`fogactors up` is still running as process {running.pid}; stop it first")
-    for link in links:
+    directories = {*_project_directories(Path()), *_link_directories(_target(Path(_project_of(found))))}
+    links = (link for each in directories for link in (each / INSTANCE_FILE, *_all_service_links(each)))
+    removed = sorted(link for link in links if link.is_symlink() and _target(link) == _target(found))
+    for link in removed:
         try:
             link.unlink()
         except OSError as error:
             raise ConfigError(f"cannot remove {link}: {error.strerror}") from error
-    return links
+    return removed
+
+
+# -- earlier versions, which had one instance file per user
+
+
+def legacy_file() -> Path | None:
+    """Return the path of that file, or `None` if there is no directory for it that this user owns."""
+    with suppress(OSError, AttributeError):  # There may be no temporary directory, and Windows has no user IDs.
+        directory = next(iter(_override()), None) or _xdg("XDG_RUNTIME_DIR")
+        directory = directory or Path(tempfile.gettempdir(), f"fogactors-{os.geteuid()}")
+        return directory / INSTANCE_FILE if _is_own(directory) else None
+    return None
+
+
+def stopped_legacy_instance() -> Instance | None:
+    """Return the last instance of an earlier version, whose URL the first new instance takes over."""
+    path = legacy_file()
+    return read_instance(path) if path and not _project_of(path) and not _is_running(path) else None
+
+
+def _running_legacy_file() -> Path | None:
+    path = legacy_file()
+    return path if path and not _project_of(path) and _is_running(path) else None
 
 
 # -- link directories
@@ -214,8 +242,7 @@ def _link_directories(project: Path) -> list[Path]:
 
 
 def _user_directories() -> list[Path]:
-    # Clients of earlier versions look only in the runtime directory.
-    return _override() or list(filter(None, (_xdg("XDG_STATE_HOME", ".local/state"), _xdg("XDG_RUNTIME_DIR"))))
+    return _override() or list(filter(None, [_xdg("XDG_STATE_HOME", ".local/state")]))
 
 
 def _project_directories(*starts: Path) -> list[Path]:
@@ -251,51 +278,56 @@ def _project_id() -> str:
 # -- links
 
 
-def _service_link(directory: Path, service: str) -> Path:
-    return directory / "services" / service
+def _service_links(directories: Iterable[Path], *services: str) -> list[Path]:
+    return [directory / "services" / name for directory in directories for name in services if name]
 
 
-def _linked_services(directory: Path) -> list[str]:
+def _all_service_links(directory: Path) -> list[Path]:
     with suppress(OSError):
-        return sorted(link.name for link in (directory / "services").iterdir() if not link.name.startswith("."))
+        return [link for link in (directory / "services").iterdir() if not link.name.startswith(".")]
     return []
 
 
 def _link_service(service: str, path: Path, instance: Instance) -> None:
-    for directory in _link_directories(Path(instance.project)):
-        if not _exists(link := _service_link(directory, service)):
-            _write_link(directory, link, path)
+    """Add the missing links from a service to an instance."""
+    directories = _link_directories(Path(instance.project))
+    links = _service_links(directories, service)
+    if (first := next(filter(_exists, links), None)) and (previous := _target(first)) != path and _is_durable(previous):
+        _log.warning("%s", _moved(f"service {service}", previous))
+    for link in links:
+        if not _exists(link):
+            with suppress(OSError):  # The instance reported an unwritable directory when it started.
+                _write_link(link.parent.parent, link, path)
 
 
 def _write_link(directory: Path, link: Path, target: Path) -> None:
-    """Point a link at an instance file, unless it refers to a running instance or the directory is not writable."""
-    if _is_running(link):
-        return
-    try:
-        if directory.name != PROJECT_LINKS:
-            directory.parent.mkdir(parents=True, exist_ok=True)
-        for each in (directory, link.parent):
-            with suppress(FileExistsError):
-                each.mkdir()
-                each.chmod(0o755)  # Other users must see the links, or their clients would run tasks in memory.
-            if directory.name == PROJECT_LINKS and not _is_own(each):
-                raise PermissionError(f"{each} belongs to another user")
-        if directory.name == PROJECT_LINKS:
-            (directory / ".gitignore").write_text("*\n")
-        draft = draft_of(link)
-        draft.symlink_to(target)
-        replace_durably(draft, link)
-    except OSError as error:
-        _log.debug("cannot write %s: %s", link, error)
+    """Point a link in a link directory at an instance file. Raises `OSError`."""
+    is_project = directory.name == PROJECT_LINKS
+    for each in (directory, link.parent):
+        with suppress(FileExistsError):
+            each.mkdir(parents=not is_project)
+            each.chmod(0o755)  # Other users must see the links, or their clients would run tasks in memory.
+        if is_project and (each.is_symlink() or not _is_own(each)):
+            raise PermissionError(errno.EPERM, "it is a symbolic link or belongs to another user")
+    if is_project:
+        with suppress(FileExistsError), (directory / ".gitignore").open("x") as file:
+            file.write("*\n")
+    draft = draft_of(link)
+    draft.symlink_to(target)
+    replace_durably(draft, link)
 
 
-def _first_link(directories: Iterable[Path], service: str) -> Path | None:
-    return next(filter(_exists, (_service_link(directory, service) for directory in directories if service)), None)
+def _moved(subject: str, previous: Path) -> str:
+    return f"{subject} previously used {previous.parent}; tasks queued there are not moved"
 
 
-def _first_running(directories: Iterable[Path]) -> Path | None:
-    links = filter(_exists, (directory / INSTANCE_FILE for directory in directories))
-    return next(filter(running_instance, links), None)
+def _project_of(link: Path) -> str:
+    last = read_instance(link)
+    return last.project if last else ""
+
+
+def _is_durable(link: Path) -> bool:
+    return _exists(_target(link).with_name(JOURNAL_FILE))
 
 
 def _is_running(link: Path) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from fogactors.app.discovery import find_for_client
+from fogactors.app.discovery import find
 from fogactors.bus import MemoryBroker
 from fogactors.coord import Coord
 from fogactors.errors import ConfigError
@@ -38,7 +38,7 @@ class Fallback:
         """Raise `ConfigError` if the service now uses `fogactors up`. Tasks that are running may still submit."""
         if time.monotonic() < self._next_check or causation_id() is not None:
             return
-        if find_for_client(self._service, self._origin):
+        if find(self._service, self._origin):
             raise ConfigError(
                 f"service {self._service} now uses `fogactors up`, but this process started earlier and runs it in "
                 "memory; restart this process"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,11 +29,13 @@ class Instance(Struct, frozen=True):
         url: The URL of the broker and the store, including the password.
         pid: The ID of the process that wrote the file.
         project: The directory in which that process was started.
+        services: The services that it ran.
     """
 
     url: str
     pid: int
     project: str = ""
+    services: tuple[str, ...] = ()
 
 
 @contextmanager
@@ -44,6 +46,19 @@ def publishing(path: Path, instance: Instance) -> Generator[None]:
         OSError: The file cannot be written.
         ConfigError: The platform has no file locks.
     """
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(_written(path, instance))
+        except OSError:
+            # On a full disk, the previous file will do if it has the right URL.
+            previous = read_instance(path)
+            if not previous or previous.url != instance.url or not lock(stack.enter_context(path.open("rb"))):
+                raise
+        yield
+
+
+@contextmanager
+def _written(path: Path, instance: Instance) -> Generator[None]:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = draft_of(path)
     with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -61,7 +76,7 @@ def publishing(path: Path, instance: Instance) -> Generator[None]:
 def read_instance(path: Path) -> Instance | None:
     """Return the contents of an instance file, or `None` if it is missing or unreadable."""
     with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode(path.read_bytes(), type=Instance)
+        return msgspec.json.decode(path.read_bytes(), type=Instance) if path.is_file() else None
     return None
 
 
@@ -75,7 +90,7 @@ def running_instance(path: Path) -> Instance | None:
         ConfigError: The file cannot be read, or belongs to another user and therefore cannot be trusted.
     """
     try:
-        with path.open("rb") as file:
+        with os.fdopen(os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0)), "rb") as file:  # It could be a FIFO.
             if {path.lstat().st_uid, os.fstat(file.fileno()).st_uid} != {os.geteuid()}:
                 raise PermissionError
             return None if lock(file, shared=True) else msgspec.json.decode(file.read(), type=Instance)

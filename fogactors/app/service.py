@@ -562,7 +562,7 @@ class Service:
             return host.settings
         env = with_urls(os.environ, bus=self.url, coord=self.store)
         settings = await self.discover(load(host and host.config, env, default_ok=True))
-        return host.settings if host is not None and settings.bus.is_embedded else settings
+        return host.settings if host is not None and settings.is_unconfigured else settings
 
     async def discover(self, settings: Settings) -> Settings:
         """Return `settings` with the URL of the service's `fogactors up`, if it has one and no broker is configured.
@@ -571,12 +571,12 @@ class Service:
             BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
             ConfigError: The instance belongs to another user.
         """
-        from fogactors.app.discovery import attach, find_for_client, remember, with_instance
+        from fogactors.app.discovery import attach, find, remember, with_instance
 
         if not settings.is_unconfigured:
             remember(self.name, settings.bus.url)
-        elif link := find_for_client(self.name, self._origin):
-            instance = await attach(link, self.name, settings.bus.boot_wait_s)
+        elif link := find(self.name, self._origin):
+            instance = await attach(link, self.name, settings.bus.boot_wait_s, self._origin)
             host = _host.get(None)
             if host is not None and host.settings.bus.is_embedded and instance.pid == os.getpid():
                 return host.settings
@@ -600,7 +600,8 @@ class Service:
             raise ConfigError(
                 f"a task in a worker process cannot submit tasks of service {self.name}; define it without process=True"
             )
-        settings, is_hosted = await self.settings(), _host.get(None) is not None
+        settings, host = await self.settings(), _host.get(None)
+        is_hosted = host is not None and settings is host.settings
         is_alone = settings.bus.is_embedded and not is_hosted
         bus, routes, who = settings.bus, self.routes(settings), f"{settings.node.name}-{self.name}"
         program: Program | None = None
@@ -614,12 +615,12 @@ class Service:
                 )
             coord = make_store(settings.coord.url, who)
             stack.push_async_callback(close_store, coord)
-            if is_up := settings.coord.url.startswith("amqp"):  # only the broker of `fogactors up` has a store
-                with suppress(CoordUnavailable):
-                    await coord.check_writable()
             session = await stack.enter_async_context(
                 Session.open(bus.url, who, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes)
             )
+            if is_up := settings.coord.url.startswith("amqp"):  # only the broker of `fogactors up` has a store
+                with suppress(CoordUnavailable):
+                    await coord.check_writable()
             serving = await stack.enter_async_context(AsyncExitStack())
             if is_alone:
                 await serving.enter_async_context(self.serving(session))

@@ -602,7 +602,7 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
     if settings.bus.is_embedded != settings.coord.url.startswith("memory:"):
         text = (
             "[bus] url and [coord] url must both be memory:// or neither; "
-            "name the other one too, e.g. by FOGACTORS_COORD__URL"
+            f"name the other one too, e.g. by FOGACTORS_{'BUS' if settings.bus.is_embedded else 'COORD'}__URL"
         )
         yield ("coord.url", "bus.url"), text
 

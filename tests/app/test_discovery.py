@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -21,9 +23,10 @@ from fogactors.journal import NAME
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Provide a new user with the projects `shop` and `blog`. The working directory is `shop`."""
-    for name in ("FOGACTORS_RUNTIME_DIR", "XDG_DATA_HOME", "XDG_STATE_HOME", "XDG_RUNTIME_DIR"):
+    for name in ("FOGACTORS_RUNTIME_DIR", "XDG_DATA_HOME", "XDG_STATE_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
     for name in ("shop/src", "blog"):
         (tmp_path / name).mkdir(parents=True)
@@ -38,7 +41,7 @@ def instance(project: Path, *services: str, data: Path | None = None) -> Iterato
     with chdir(project):
         data = data or discovery.data_directory(services)
     url = f"amqp://up:{data.name}@127.0.0.1:1"
-    with publishing(data / "up.json", Instance(url, os.getpid(), str(project))):
+    with publishing(data / "up.json", Instance(url, os.getpid(), str(project), services)):
         (data / NAME).touch()
         with chdir(project):
             discovery.register(data / "up.json", services)
@@ -107,9 +110,8 @@ def test_client_of_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPat
             client_url(home / "shop")
 
 
-def test_new_service_stays_with_its_projects_instance(home: Path):
-    with instance(home / "shop", "shop") as url:
-        assert client_url(home / "shop", "web") == url
+def test_new_service_requires_its_projects_instance(home: Path):
+    stopped_instance(home / "shop", "shop")
     with pytest.raises(BusUnavailable):
         client_url(home / "shop", "web")
 
@@ -118,8 +120,8 @@ def test_use_through_a_configured_url_is_remembered(home: Path, monkeypatch: pyt
     with instance(home / "shop") as url, monkeypatch.context() as patch:
         patch.setenv("FOGACTORS_URL", url)
         client_url(home / "shop")
-    with pytest.raises(BusUnavailable):
-        client_url(home / "shop")
+    with chdir(home / "blog"), pytest.raises(BusUnavailable):
+        client_url(home / "blog")
 
 
 @pytest.mark.parametrize("project", ["blog", "."])
@@ -144,6 +146,44 @@ async def test_in_memory_client_rejects_work_once_up_starts(home: Path):
 def test_projects_with_one_service_name_stay_separate(home: Path):
     with instance(home / "shop", "app") as shop, instance(home / "blog", "app") as blog:
         assert client_url(home / "shop", "app") == shop != blog == client_url(home / "blog", "app")
+
+
+def test_own_project_takes_precedence_over_the_service_name(home: Path):
+    with instance(home / "blog", "app"), instance(home / "shop") as url:
+        assert client_url(home / "shop", "app") == url
+
+
+def test_copied_project_switches_to_its_new_instance(home: Path):
+    with instance(home / "shop", "shop"):
+        shutil.copytree(home / "shop", home / "staging", symlinks=True)
+        with instance(home / "staging", "shop", data=home / "other") as url:
+            assert client_url(home / "staging") == url
+
+
+def test_running_instance_of_an_earlier_version_is_found(home: Path):
+    with publishing(home / "run/fogactors/up.json", Instance("amqp://up:old@127.0.0.1:1", 1)):
+        assert client_url(home / "shop") == "amqp://up:old@127.0.0.1:1"
+
+
+def test_planted_symlink_cannot_overwrite_a_file(home: Path):
+    (home / "notes").write_text("mine")
+    (home / "shop/.fogactors").mkdir()
+    (home / "shop/.fogactors/.gitignore").symlink_to(home / "notes")
+    stopped_instance(home / "shop")
+    assert (home / "notes").read_text() == "mine"
+
+
+def test_restart_on_a_full_disk_is_discovered(home: Path, monkeypatch: pytest.MonkeyPatch):
+    stopped_instance(home / "shop", "shop")
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with instance(home / "shop", "shop") as url:
+        assert client_url(home / "shop") == url
+
+
+def test_memory_run_does_not_change_the_data_directory(home: Path):
+    stopped_instance(home / "shop", "shop", data=home / "volume")
+    discovery.register(discovery.memory_directory() / "up.json", ["shop"])
+    assert discovery.data_directory(["shop"]) == home / "volume"
 
 
 def test_projects_keep_their_data_in_any_start_order(home: Path):
@@ -172,14 +212,14 @@ def test_changing_the_data_directory_warns_about_queued_tasks(home: Path):
     ]
 
 
-@pytest.mark.parametrize(("directory", "services"), [("shop", []), ("blog", ["shop"])])
-def test_forgotten_service_runs_in_memory(home: Path, directory: str, services: list[str]):
+@pytest.mark.parametrize(("directory", "service"), [("shop", ""), ("blog", "shop")])
+def test_forgotten_service_runs_in_memory(home: Path, directory: str, service: str):
     stopped_instance(home / "shop", "shop")
     with chdir(home / directory):
-        discovery.forget(services)
+        discovery.forget(service)
     assert client_url(home / "shop") == "memory://"
 
 
 def test_running_instance_cannot_be_forgotten(home: Path):
     with instance(home / "shop", "shop"), pytest.raises(ConfigError, match="still running"):
-        discovery.forget([])
+        discovery.forget()

@@ -119,7 +119,7 @@ def test_up_runs_on_a_read_only_root(monkeypatch: pytest.MonkeyPatch):
     command = [*container, sys.executable, "-m", "fogactors", "up", "--data", "data", "-i", "jobs"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as up:
         try:
-            wait_line(up, "commands will not find this instance")
+            wait_line(up, "(Read-only file system); set FOGACTORS_URL")
             wait_line(up, "up is up")
             monkeypatch.setenv("FOGACTORS_URL", saved_url())
             assert fog("submit", "jobs.answer", "-i", "jobs") == "42\n"

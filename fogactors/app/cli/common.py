@@ -16,10 +16,9 @@ import msgspec
 import typer
 
 from fogactors.app import boot
-from fogactors.app.discovery import attach, find_for_command, not_running, remember, with_instance
-from fogactors.app.instance import running_instance
+from fogactors.app.discovery import attach, find_for_command, remember, use, with_instance
 from fogactors.app.settings import URL_VARIABLE, Settings, load, with_urls
-from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.errors import ConfigError
 from fogactors.text import printable, printable_json
 
 P = ParamSpec("P")
@@ -74,9 +73,7 @@ def remote_settings(imports: list[str] | None = None) -> Settings:
     project's `fogactors up`. Raises `ConfigError`, and `BusUnavailable` if that instance is stopped."""
     settings = load_settings(imports)
     if settings.is_unconfigured and (link := find_for_command()):
-        if (instance := running_instance(link)) is None:
-            raise BusUnavailable(not_running(link))
-        return with_instance(settings, instance.url)
+        return with_instance(settings, use(link).url)
     if settings.bus.is_embedded:
         raise ConfigError(
             "there is no broker to ask: [bus] url is memory://, and no `fogactors up` runs; start one, or name a "

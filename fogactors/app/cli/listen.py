@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
@@ -15,7 +15,7 @@ import typer
 
 from fogactors.app import discovery
 from fogactors.app.cli.common import Json, print_json, print_line, say
-from fogactors.app.instance import Instance, publishing, read_instance
+from fogactors.app.instance import Instance, publishing, read_instance, running_instance
 from fogactors.app.service import Service
 from fogactors.bus import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
@@ -61,13 +61,19 @@ async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence
     async with AsyncExitStack() as stack:
         host, port, password = await _bind(stack, broker, endpoint)
         url = f"amqp://up:{quote(password, safe='')}@{_netloc(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
+        instance = Instance(url, os.getpid(), str(Path.cwd()), tuple(services))
         try:
-            stack.enter_context(publishing(endpoint.path, Instance(url, os.getpid(), str(Path.cwd()))))
+            stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:
+            if read_instance(endpoint.path):  # Clients would take this instance to be stopped.
+                raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
             say(f"listening on {_netloc(host, port)}")
             say(f"cannot write {endpoint.path}: {error}; set FOGACTORS_UP__PASSWORD here and FOGACTORS_URL for clients")
         else:
             warnings = discovery.register(endpoint.path, services)
+            with suppress(OSError, ConfigError):
+                if (legacy := discovery.legacy_file()) and not running_instance(legacy):
+                    stack.enter_context(publishing(legacy, instance))
             say(f"listening on {_netloc(host, port)}; the URL with the password is in {endpoint.path}")
             for warning in warnings:
                 say(warning)
@@ -78,7 +84,7 @@ async def _bind(stack: AsyncExitStack, broker: MemoryBroker, endpoint: Endpoint)
     """Start the server and return its host, port and password. Reuse the previous ones, so that clients reconnect."""
     from fogactors.bus.server import serve  # Imported late because other commands do not need it.
 
-    last = read_instance(endpoint.path) or discovery.legacy_instance()
+    last = read_instance(endpoint.path) or discovery.stopped_legacy_instance()
     previous = parse_hosts(last.url) if last else None
     host, port = endpoint.address or (LOOPBACK, previous.hosts[0][1] if previous else 0)
     password = endpoint.password or (previous.password if previous else secrets.token_urlsafe(24))
@@ -99,15 +105,15 @@ def _netloc(host: str, port: int) -> str:
 
 
 def forget(
-    services: Annotated[
-        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Service names; by default this project's.")
+    service: Annotated[
+        str | None, typer.Argument(metavar="[SERVICE]", help="Use this service's instance instead of the project's.")
     ] = None,
     json: Json = False,
 ) -> None:
-    """Detach services from a stopped `fogactors up`, so that they run in memory again.
+    """Stop using a stopped `fogactors up`, so that its services run in memory again.
 
     The data directory is not changed."""
-    removed = discovery.forget([Service(name).name for name in services or ()])
+    removed = discovery.forget(Service(service).name if service else "")
     if json:
         print_json({"removed": removed})
     elif not removed:

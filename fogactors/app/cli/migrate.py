@@ -14,7 +14,7 @@ from msgspec import structs
 
 from fogactors import errors
 from fogactors.app.cli.common import Json, in_loop, load_settings, print_json, print_line, say
-from fogactors.app.discovery import data_directory, find_for_command
+from fogactors.app.discovery import data_directory, find_for_command, use
 from fogactors.app.instance import running_instance
 from fogactors.app.migrate import MIGRATION, Moved, Step, take_step
 from fogactors.app.services import Embedded
@@ -82,7 +82,7 @@ async def migrate(
 async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[Take]:
     """Provide a function that takes a step: in the `fogactors up` that runs, or else here, with its data."""
     link = find_for_command() if data is None else None
-    running = link and running_instance(link)
+    running = use(link) if link and running_instance(link) else None
     if running is not None:
         if parse_hosts(to).hosts == parse_hosts(running.url).hosts:
             raise ConfigError("--to names the `fogactors up` itself; name the new broker")
@@ -99,7 +99,7 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
 
             yield call
         return
-    folder = data or data_directory()
+    folder = data or (link.resolve().parent if link else data_directory())
     if not (folder / NAME).is_file():
         raise ConfigError(f"no `fogactors up` runs, and {folder} has no data of one")
     inside = replace(settings, bus=replace(settings.bus, url=MEMORY), coord=replace(settings.coord, url=MEMORY))

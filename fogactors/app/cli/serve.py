@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from collections.abc import AsyncGenerator, Sequence
@@ -41,6 +42,7 @@ from fogactors.app.workers import stop_with
 from fogactors.coord.schedules import service_of
 from fogactors.core import Events
 from fogactors.errors import BusError, ConfigError, StoppedAtBoot
+from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
 from fogactors.messaging.subscriber import DRAIN_S
@@ -222,12 +224,13 @@ async def _with_data(
     async with AsyncExitStack() as stack:
         try:
             folder = folder or data_directory([each.name for each in services])
+            is_new = not await anyio.to_thread.run_sync(os.path.lexists, folder / JOURNAL_FILE)
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
             raise ConfigError(f"{error}; use --data DIR, or --memory to keep nothing") from error
         if journal.set_aside is not None:
             say(f"the journal was damaged; it is {journal.set_aside} now, and a new one begins")
-        say(f"its data is in {folder}")
+        say(f"its data is in {folder}{' (new, empty)' if is_new else ''}")
         yield folder, journal
 
 
