@@ -8,13 +8,17 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import AsyncExitStack
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import anyio
 import pytest
+from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.app.cli.listen import parse_address
 from fogactors.errors import ConfigError
+from fogactors.messaging.session import Session
 from tests.app.test_cli import wait_line
 from tests.app.test_up import SHOP, fog, run, running
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -127,3 +131,13 @@ def test_up_runs_on_a_read_only_root(monkeypatch: pytest.MonkeyPatch):
             up.terminate()
             up.communicate(timeout=30)
     assert up.returncode == 0
+
+
+@pytest.mark.asyncio
+async def test_clients_may_exceed_the_soft_descriptor_limit():
+    command = ["sh", "-c", 'ulimit -Sn 64; exec "$@"', "sh", sys.executable, "-m", "fogactors", "up", "--data", "data"]
+    async with await anyio.open_process(command) as up, AsyncExitStack() as stack:
+        stack.callback(up.kill)
+        await BufferedByteReceiveStream(up.stderr).receive_until(b"up is up", 65_536)
+        for number in range(80):
+            await stack.enter_async_context(Session.open(saved_url(), f"client-{number}"))

@@ -21,6 +21,8 @@ from fogactors.bus import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import ConfigError
 
+DESCRIPTORS: Final = 10_240
+"""The largest limit on open files that macOS always grants."""
 LOOPBACK: Final = "127.0.0.1"
 _LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
 
@@ -58,6 +60,7 @@ async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence
     Raises:
         ConfigError: The requested address is unavailable.
     """
+    _raise_descriptor_limit()
     async with AsyncExitStack() as stack:
         host, port, password = await _bind(stack, broker, endpoint)
         url = f"amqp://up:{quote(password, safe='')}@{_netloc(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
@@ -98,6 +101,17 @@ async def _bind(stack: AsyncExitStack, broker: MemoryBroker, endpoint: Endpoint)
         password = endpoint.password or secrets.token_urlsafe(24)
         host, port = await stack.enter_async_context(serve(broker, password=password))
     return host, port, password
+
+
+def _raise_descriptor_limit() -> None:
+    """Allow more than the usual 1,024 open files, because each client needs several connections."""
+    with suppress(ImportError, OSError, ValueError):
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS)
+        if 0 <= soft < wanted:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _netloc(host: str, port: int) -> str:
