@@ -24,6 +24,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
 
 from fogactors.errors import ConfigError, FogError, StrayCancellation
 from fogactors.messages import ErrorInfo
+from fogactors.roundtrip import check_unchanged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -55,14 +56,24 @@ def to_json(value: Any) -> bytes:
     """
     raw = _encode(value)
     # msgspec writes null for NaN. Only then is the value looked at, because most messages hold no null.
-    if b"null" in raw and value is not None and _holds_nan(value):
-        raise ValueError("NaN and infinity are no JSON; send None or text instead")
+    if b"null" in raw and value is not None and (path := _find_nan(value)) is not None:
+        where = f" - at `${path}`" if path else ""
+        raise ValueError(f"NaN and infinity are no JSON; send None or text instead{where}")
     return raw
 
 
 def from_json(raw: Raw | bytes, kind: Any = Any) -> Any:
     """Decode JSON as a type: whatever `to_json` encodes. Raises `BAD_VALUE`."""
     return msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
+
+
+def is_json(raw: Raw | bytes, kind: Any = Any) -> bool:
+    """Return whether bytes can be decoded as a type, by default as any JSON value."""
+    try:
+        from_json(raw, kind)
+    except BAD_VALUE:
+        return False
+    return True
 
 
 def fingerprint(value: Any) -> str:
@@ -135,25 +146,36 @@ _MAYBE_NAN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 """NaN or infinity in MessagePack, or by chance a part of a number."""
 
 
-def _holds_nan(value: Any) -> bool:
+def _find_nan(value: Any) -> str | None:
+    """Return the path of the first NaN or infinity in a value, or `None` if there is none."""
     with suppress(OverflowError):  # MessagePack has no integers of more than 64 bits
         if not _MAYBE_NAN.search(_pack(value)):
-            return False
+            return None
     # A `Raw` is JSON already, and `to_builtins` does not know it.
-    return _has_nan(msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each)))
+    plain = msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each))
+    return _nan_path(plain)
 
 
-def _has_nan(value: Any) -> bool:
-    if isinstance(value, float):
-        return not math.isfinite(value)
+def _nan_path(value: Any) -> str | None:
     if isinstance(value, dict):
-        value = cast("dict[Any, Any]", value).values()
-    elif not isinstance(value, (list, tuple, set, frozenset)):
-        return False
-    return any(map(_has_nan, cast("list[Any]", value)))
+        step, items = ".{}", cast("dict[Any, Any]", value).items()
+    elif isinstance(value, (list, tuple, set, frozenset)):
+        step, items = "[{}]", enumerate(cast("list[Any]", value))
+    else:
+        return "" if isinstance(value, float) and not math.isfinite(value) else None
+    return next((step.format(key) + rest for key, item in items if (rest := _nan_path(item)) is not None), None)
 
 
 # -- functions ---------------------------------------------------------------------------------------------------------
+
+
+def read_signature(fn: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return `inspect.signature(fn)`, even if an annotation uses a name that is not defined yet (PEP 649)."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(fn, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(fn, follow_wrapped=follow_wrapped)
 
 
 class Function:
@@ -195,7 +217,7 @@ class Function:
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
             raise self.refused("it is a generator, and nobody would run it; return the values as a list")
         try:
-            signature = inspect.signature(fn)
+            signature = read_signature(fn)
         except (TypeError, ValueError) as problem:
             raise self.refused(str(problem)) from problem
         self.parameters: Mapping[str, inspect.Parameter] = {
@@ -312,7 +334,27 @@ class Decoder:
                     f"its annotations name {error.name!r}, which its module does not define when it runs; "
                     "import it outside of `if TYPE_CHECKING`"
                 ) from error
+            except (AttributeError, SyntaxError, TypeError) as error:
+                raise self._function.refused(f"its annotations cannot be evaluated: {reason(error)}") from error
         return self._type
+
+    def encode_result(self, value: Any) -> bytes:
+        """Encode a return value that this decoder will read.
+
+        A function without a return annotation returns plain JSON, whose type the reader chooses.
+
+        Raises:
+            BAD_VALUE: the value has no JSON form, or would change when decoded.
+        """
+        raw = to_json(value)
+        if value is None or self._type is Any:
+            return raw
+        try:
+            received = self.decode(raw)
+        except Exception:  # A user's validator may raise any error.
+            return raw  # The reader gets the same error, and can still read the value as another type.
+        check_unchanged("result", value, received, self._type)
+        return raw
 
     def _make(self) -> None:
         made = self._type_of()
@@ -369,10 +411,13 @@ class Arguments:
         """Encode the arguments of one call. Raises `ValueError`, which says in one line what does not fit."""
         struct = self._struct or self.ready()
         try:
-            raw = to_json(struct(*args, **kwargs))
+            sent = struct(*args, **kwargs)
+            raw = to_json(sent)
             # The way there and back, because the encoder does not look at the types: the caller should hear of a
             # wrong one, not the dead letters.
-            self._decoder.decode(raw)
+            received = self._decoder.decode(raw)
+            for name, parameter in self.parameters.items():
+                check_unchanged(name, getattr(sent, name), getattr(received, name), parameter.type)
         except BAD_VALUE as error:
             raise ValueError(_explain(error)) from error
         return Raw(raw)
@@ -383,8 +428,9 @@ class Arguments:
         for name, value in kwargs.items():
             if name not in self.parameters:
                 raise ValueError(f"unknown argument {name!r}")
+            kind = self.parameters[name].type
             try:
-                from_json(to_json(value), self.parameters[name].type)
+                check_unchanged(name, value, from_json(to_json(value), kind), kind)
             except BAD_VALUE as error:
                 raise ValueError(f"argument {name!r}: {reason(error)}") from error
         return Raw(to_json(kwargs))

@@ -42,12 +42,13 @@ from msgspec import Raw, Struct
 
 from fogactors import Context, RetryPolicy, Service, messages, use
 from fogactors.app.settings import Settings
-from fogactors.calls import brief, error_info, from_json, to_json
+from fogactors.calls import brief, error_info, from_json, read_signature, to_json
 from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
 from fogactors.messages import Priority
 from fogactors.messaging.blocking.face import Face
 from fogactors.messaging.stores import close_store, make_store
+from fogactors.roundtrip import check_unchanged
 from fogactors.tasks.task import TaskDef
 
 WAITS_S: Final = 7 * 24 * 3600.0
@@ -208,8 +209,31 @@ class Site(Face[States]):
             def run(state: State, ctx: Context = Context(), states: States = use(self._states)) -> Any:
                 return _run(task, state, ctx, states)
 
+            run.__annotations__["state"] = _state_type(task)
             self._tasks[task.module_path] = self.service.task(name=task.module_path)(run)
         return self._tasks[task.module_path]
+
+
+def _state_type(task: Task) -> type[State]:
+    """Return a `State` that can only be decoded if its arguments match the task's signature."""
+    signature = read_signature(task.func, follow_wrapped=False)  # A decorator may supply some of the arguments.
+    context = [None] if task.takes_context else []
+
+    class MatchingState(State):
+        def __post_init__(self) -> None:
+            signature.bind(*context, *self.args, **self.kwargs)
+
+    return MatchingState
+
+
+def _as_json(name: str, value: Any) -> Any:
+    """Return arguments as the task will receive them. Raises `TypeError` if that would change them."""
+    try:
+        received = from_json(to_json(normalize_json(value)))
+        check_unchanged(name, value, received)
+    except ValueError as error:
+        raise TypeError(f"{error} (Django tasks ignore annotations, so only JSON types arrive unchanged)") from error
+    return received
 
 
 def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
@@ -279,13 +303,14 @@ class FogactorsBackend(BaseTaskBackend):
         """Publish a call of a task; returns when the broker has it, whether or not a transaction is open.
 
         Raises:
-            TypeError: an argument has no JSON form.
+            TypeError: an argument has no JSON form, or would arrive changed.
+            TaskArgumentError: the arguments do not match the function's parameters.
             BusUnavailable, QueueFull, MessageTooLarge: the broker does not take it.
         """
         self.validate_task(task)
         state = State(
-            args=normalize_json(args),
-            kwargs=normalize_json(kwargs),
+            args=_as_json("args", args),
+            kwargs=_as_json("kwargs", kwargs),
             priority=task.priority,
             queue_name=task.queue_name,
             backend=self.alias,

@@ -94,7 +94,7 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     `generation` counts replays from the dead letters; `crashes` counts the workers that died of this attempt, up to its
     last republish: from there on the store of coordination counts anew. `not_before`, `deadline`: points in time by the
     store's clock. `wait_s`: seconds until it may start, from this publish on, for a reader that does not know the
-    store's time. `unknown_s`: seconds that it has waited in delay queues for an executor that knows its name. `level`:
+    store's time. `unknown_s`: seconds that it has waited in delay queues for an executor that can accept it. `level`:
     0 to 10, in a queue of a user's own. `time_limit`: seconds of one attempt. `cpu`: cores, `memory_mb`: MiB, both of
     one attempt; absent means the tier's share. `due`: the due time of a schedule's run.
     `unique_s`: seconds for which its idempotency key belongs to it; absent means the submitter's setting.
@@ -167,6 +167,7 @@ class Event(Struct, kw_only=True, omit_defaults=True):
     Attributes:
         event_type: `service.entity.action`; also the routing key.
         attempt: the number of the next run of the handler, from 1.
+        unknown_s: seconds that it has waited in delay queues for a handler that accepts its data.
     """
 
     schema: str = _schema("event/1")
@@ -179,6 +180,7 @@ class Event(Struct, kw_only=True, omit_defaults=True):
     causation_id: Text | None = None
     traceparent: Text | None = None
     attempt: Attempt = 1
+    unknown_s: Seconds = 0.0
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):

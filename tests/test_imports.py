@@ -19,7 +19,8 @@ MAY_IMPORT = {
     "ranges": set(),
     "listener": set(),
     "messages": {"errors"},
-    "calls": {"messages", "errors"},
+    "roundtrip": set(),
+    "calls": {"roundtrip", "messages", "errors"},
     "core": {"errors"},
     "journal": {"errors"},
     "wire": {"messages", "errors"},
@@ -62,7 +63,7 @@ MAY_IMPORT = {
         "text",
         "errors",
     },
-    "django": {"app", "calls", "tasks", "messaging", "coord", "messages", "errors"},
+    "django": {"app", "calls", "roundtrip", "tasks", "messaging", "coord", "messages", "errors"},
     "otel": {"calls", "tasks", "messages"},
 }
 LIBRARIES = {

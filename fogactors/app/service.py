@@ -159,6 +159,15 @@ class _Subscription:
     group: str
     options: dict[str, Any]
 
+    def ready(self) -> None:
+        """Resolve the handler's annotations without opening its resources. Raises `ConfigError`."""
+        from fogactors.messaging.event import Event
+
+        function = Function(self.handler)
+        function.subject = f"handler {function.name} of {self.pattern}"
+        function.take_out(Use)
+        function.data_decoder(Event).ready()
+
 
 class _EveryDecorator(Protocol):
     @overload
@@ -405,6 +414,11 @@ class Service:
         """Return whether it handles events or calls."""
         return bool(self._subscriptions or self._functions)
 
+    @property
+    def handlers(self) -> tuple[_Subscription | RemoteFunction[..., Any, Any], ...]:
+        """Its event handlers and calls, for `fogactors check`."""
+        return (*self._subscriptions, *self._functions.values())
+
     # -- the connection
 
     async def __aenter__(self) -> Self:
@@ -483,7 +497,10 @@ class Service:
 
         @asynccontextmanager
         async def connect() -> AsyncGenerator[Link]:
-            async with Session.open(system.url, self.name) as session, self.serving(session):
+            async with (
+                Session.open(system.url, self.name) as session,
+                self.serving(session, unknown_for_s=options.get("unknown_for_s", 0.0)),
+            ):
                 with self.at_home():
                     yield Link(system.submitter, session, system.scheduler.client, system.stop)
 
@@ -676,18 +693,23 @@ class Service:
         return opened(self._resources, is_patient=True, stop=stop)
 
     @asynccontextmanager
-    async def serving(self, session: Session, store: str | None = None) -> AsyncGenerator[None]:
+    async def serving(
+        self, session: Session, store: str | None = None, *, unknown_for_s: float = 0.0
+    ) -> AsyncGenerator[None]:
         """Handle the events and calls of the service over a session. On leaving, what runs comes to its end.
 
         Args:
             store: the URL of Redis, by which workers know which events the others have handled.
+            unknown_for_s: seconds that an event whose data does not match its handler waits for another worker.
         """
         from fogactors.messaging.events import EventBus
         from fogactors.messaging.rpc_server import RPCServer
 
         async with AsyncExitStack() as stack:
             if self._subscriptions:  # otherwise its user may have no right to events
-                bus = await stack.enter_async_context(EventBus(session, source=self.name, store=store))
+                bus = await stack.enter_async_context(
+                    EventBus(session, source=self.name, store=store, unknown_for_s=unknown_for_s)
+                )
                 for each in self._subscriptions:
                     handler = _filled(each.handler, each.uses)
                     await bus.subscribe(each.pattern, handler, group=each.group, **each.options)

@@ -36,7 +36,8 @@ from fogactors.messaging.stores import close_store, make_store
 from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, child
 from fogactors.tasks.conversation import causation_id
 from fogactors.tasks.conversation import correlation_id as current_correlation
-from fogactors.tasks.retry import RetryPolicy
+from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import sending
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH, Binding, Exchange, Queue, Topology
@@ -103,6 +104,8 @@ class EventBusOptions:
         max_length: events that may wait for a group, as `[events] max_length` says at the broker. `EventGroupFull` is
             emitted at that number.
         look_s: seconds between two checks of it.
+        unknown_for_s: seconds that an event whose data does not match the handler waits for another process of the
+            group before it is dead-lettered. The default is 3600, or 0 for a `memory://` URL.
     """
 
     exchange: str = EVENTS
@@ -113,6 +116,7 @@ class EventBusOptions:
     max_body: int = MAX_BODY
     max_length: int = EVENTS_MAX_LENGTH
     look_s: float = 5.0
+    unknown_for_s: float | None = None
 
 
 @dataclass(eq=False, repr=False)
@@ -139,6 +143,11 @@ class EventBus(Connected, EventBusOptions):
             raise ConfigError("an event bus needs a source: the name of who publishes")
         if not 0 <= self.dedup_window_s < math.inf:
             raise ConfigError(f"dedup_window_s must be a number of seconds from 0 on, not {self.dedup_window_s}")
+        if self.unknown_for_s is None:
+            is_embedded = isinstance(self.broker, str) and self.broker.startswith(MEMORY)
+            self.unknown_for_s = 0.0 if is_embedded else UNKNOWN_FOR_S
+        if not 0 <= self.unknown_for_s <= MAX_DELAY_S:
+            raise ConfigError(f"unknown_for_s must be from 0 to {MAX_DELAY_S:.0f} s, not {self.unknown_for_s}")
 
     def __repr__(self) -> str:
         return f"<EventBus of {self.source}>"
@@ -276,6 +285,7 @@ class EventBus(Connected, EventBusOptions):
             bindings=((self.exchange, pattern),),
             max_length=0 if queue is not None else self.max_length,
             look_s=self.look_s,
+            unknown_for_s=self.unknown_for_s or 0.0,
             publish_timeout_s=self.publish_timeout_s,
         )
         id_ = name or f"{pattern} {next(self._numbers)}"

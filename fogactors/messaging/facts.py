@@ -53,6 +53,22 @@ class EventRetried(EventFact, frozen=True, kw_only=True):
         return f"{what}: attempt {self.attempt}: {self.error}; again in {self.delay_s:g} s"
 
 
+class EventUnknown(EventFact, frozen=True, kw_only=True):
+    """The event's data does not match this handler, so it waits up to `for_s` seconds for another one in the group.
+
+    Emitted once for each event.
+    """
+
+    mismatch: str
+    for_s: float
+
+    level = "warning"
+
+    def __str__(self) -> str:
+        offered = f"{self.event_id} is offered to other workers of {self.queue} for up to {self.for_s:g} s"
+        return f"{self.mismatch}; {offered}"
+
+
 class EventDeadLettered(EventFact, frozen=True, kw_only=True):
     """The event was given up. `kept`: it is a dead letter; without a group it is dropped, because nobody could get it
     back."""

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
+import anyio
 from msgspec import Raw
 
 from fogactors.calls import Arguments, Decoder, Function
-from fogactors.errors import WireError
+from fogactors.errors import RemoteError, WireError
+from fogactors.messaging.rpc_server import BAD_REQUEST, MISMATCH
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
 
 CALL_S = 30.0
+RESEND_S = 0.02
+"""The shortest delay before a call is sent again after a worker with a different signature rejected it."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -75,9 +79,12 @@ class RemoteFunction(Generic[P, R, C]):
     async def call(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Have a worker run the function, and return its answer.
 
+        During a rolling deploy, a worker with a different signature rejects the call without running it. The call is
+        then sent again, for up to half of the timeout.
+
         Raises:
             WireError: the arguments do not fit, or the answer is of another type.
-            RemoteError: the function raised.
+            RemoteError: the function raised, or no worker accepted the arguments (type `BadRequest`).
             NoSuchService: no worker serves it.
             CallTimeout, CallLost: there was no answer; the function may have run.
             BusUnavailable, QueueFull, MessageTooLarge: the call was not sent.
@@ -86,8 +93,18 @@ class RemoteFunction(Generic[P, R, C]):
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise WireError(f"call of {self.name}: {error}") from error
-        returned = await self._calls(self.name, request, timeout=self._timeout, returns=self._answer.ready())
-        return cast("R", returned)
+        returns, started, waited_s = self._answer.ready(), anyio.current_time(), 0.0
+        while True:
+            try:
+                return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)
+            except RemoteError as error:
+                # Any other error may come from the function, which must not run twice.
+                if error.type != BAD_REQUEST or not error.detail.startswith(MISMATCH):
+                    raise
+                await anyio.sleep(max(RESEND_S, waited_s / 4))
+                waited_s = anyio.current_time() - started
+                if waited_s > self._timeout / 2:
+                    raise
 
     def decode_result(self, raw: bytes) -> R:
         """Decode JSON by the function's return annotation. Raises `ValueError` if it does not match."""

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason, release_locals, to_json
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason, release_locals
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
 from fogactors.errors import (
@@ -56,6 +56,8 @@ from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Exchange,
 
 BAD_REQUEST: Final = "BadRequest"
 """The type of `RemoteError` for a request that does not fit its handler."""
+MISMATCH: Final = "the request does not fit"
+"""The start of that error's message, which distinguishes it from a handler's exception with the same name."""
 BAD_ANSWER: Final = "BadAnswer"
 """The type of `RemoteError` for a request that was carried out, and whose answer cannot be sent."""
 TURN_S: Final = 0.25
@@ -155,6 +157,7 @@ class RPCServer(Connected, RPCServerOptions):
 
         Args:
             by_name: give it the fields of a request by their names, also when it has one parameter or none.
+                Its reply must then be unchanged when decoded by the return annotation.
 
         Raises:
             ConfigError: the function cannot be a service, or the service has a handler.
@@ -242,6 +245,10 @@ class Handler:
             self._takes = Decoder(function, lambda: function.typed("its request", function.hint(first.annotation)))
         with suppress(NameError):  # the answer is only encoded, so its type may be missing at run time
             function.typed("its answer", function.hint(function.returns))
+        # Typed calls decode the reply by the return annotation. Other callers choose a type themselves.
+        self.answer = Decoder(
+            function, lambda: function.typed("its answer", function.hint(function.returns)) if by_name else Any
+        )
 
     def ready(self) -> None:
         """Look up the types that the annotations name. Raises `ConfigError`."""
@@ -255,7 +262,7 @@ class Handler:
             given, named = self._takes.decode(args)
             return partial(self._fn, *given, **named)
         except BAD_VALUE as error:
-            raise WireError(f"the request does not fit {self.name}: {reason(error)}") from error
+            raise WireError(f"{MISMATCH} {self.name}: {reason(error)}") from error
 
 
 class _Received(Struct, frozen=True):
@@ -400,9 +407,9 @@ class _Serving(ConcurrentConsumer):
             self._failed(request, brief(info), info.traceback)
             return info
         try:
-            return Raw(to_json(value))
+            return Raw(self._handler.answer.encode_result(value))
         except BAD_VALUE as error:
-            text = f"{self._handler.name} was carried out, but its answer has no JSON form: {reason(error)}"
+            text = f"{self._handler.name} was carried out, but its answer cannot be sent: {reason(error)}"
             self._failed(request, text)
             return ErrorInfo(type=BAD_ANSWER, message=text)
 

@@ -5,7 +5,8 @@
 | the handler returns | remembered as handled, acked |
 | it was handled before | counted, acked |
 | the handler raises, or runs too long | published to a delay queue for this group alone, acked; at last a dead letter |
-| the bytes are no event, or its data is of another type | a dead letter at once |
+| its data does not match the handler | delayed for another process of the group; a dead letter after `unknown_for_s` |
+| the message is malformed | a dead letter at once |
 | its process crashed with it too often | a dead letter, not run |
 
 When the process is killed between any two steps, the broker delivers the event again. A retry waits at the broker and
@@ -29,14 +30,14 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.calls import BAD_VALUE, Function, brief, error_info, reason
+from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.core import ChildSpec
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason
 from fogactors.messages import Event as WireEvent
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
-from fogactors.messaging.facts import EventDeadLettered, EventGroupFull, EventRetried
+from fogactors.messaging.facts import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
 from fogactors.messaging.seen import Seen
 from fogactors.messaging.threads import Place, Threads
 from fogactors.tasks.conversation import join
@@ -44,6 +45,7 @@ from fogactors.tasks.deadletter import publish_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, step_for, told_traceback
 from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import handling
+from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Topology, retry_exchange
 
@@ -153,6 +155,7 @@ class Plan:
     max_length: int
     look_s: float
     publish_timeout_s: float
+    unknown_for_s: float
     stats: EventStats = field(default_factory=EventStats)
 
 
@@ -266,7 +269,7 @@ class Subscriber(ConcurrentConsumer):
         try:
             event = handler.decode(wire)
         except WireError as error:
-            return await self._give_up(delivery, wire, "bad_arguments", error_info(error))
+            return await self._offer_to_others(delivery, wire, str(error))
         place: Place | None = None
         if not handler.is_async:
             # A thread that exceeded its time may still have the place. This wait is no part of the next run's time.
@@ -312,6 +315,18 @@ class Subscriber(ConcurrentConsumer):
             self.tasks.start_soon(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
         return self._retried(wire, error, wait_s)
 
+    async def _offer_to_others(self, delivery: Delivery, wire: WireEvent, mismatch: str) -> None:
+        """Delay an event that another version of the handler may accept, without counting an attempt."""
+        for_s = self._plan.unknown_for_s
+        if not self._plan.queue or wire.unknown_s >= for_s or not is_json(wire.data):
+            error = WireError(unmatched(mismatch, wire.unknown_s))
+            return await self._give_up(delivery, wire, "bad_arguments", error_info(error))
+        if not wire.unknown_s:
+            about = self._about(wire.event_id, wire.event_type, wire)
+            self.ctx.emit(EventUnknown(**about, mismatch=mismatch, for_s=for_s))
+        step = step_for(min(for_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
+        return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
+
     async def _put_off(self, delivery: Delivery, wire: WireEvent) -> None:
         """Return an event to the group without an attempt: threads that exceeded their time keep all places here, but
         another process may have one."""
@@ -334,8 +349,10 @@ class Subscriber(ConcurrentConsumer):
             )
         )
 
-    async def _retry_later(self, delivery: Delivery, wire: WireEvent, step: int, attempt: int) -> None:
-        body = amend(delivery.body, {"attempt": attempt}, delivery.content_type)
+    async def _retry_later(
+        self, delivery: Delivery, wire: WireEvent, step: int, attempt: int, unknown_s: float = 0
+    ) -> None:
+        body = amend(delivery.body, {"attempt": attempt, "unknown_s": unknown_s}, delivery.content_type)
         message = Message(
             body, type=delivery.type, content_type=delivery.content_type, correlation_id=wire.correlation_id
         )
@@ -365,7 +382,8 @@ class Subscriber(ConcurrentConsumer):
         letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # each group has a letter of its own
             reason=reason,
-            body=amend(delivery.body, {"attempt": 1}, delivery.content_type),  # a replay has all its attempts again
+            # A replay gets all its attempts and its full waiting time again.
+            body=amend(delivery.body, {"attempt": 1, "unknown_s": 0}, delivery.content_type),
             content_type=delivery.content_type,
             error=error,
             name=wire.event_type,

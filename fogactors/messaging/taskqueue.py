@@ -31,7 +31,7 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import MAX_BODY
-from fogactors.calls import BAD_VALUE, Function, from_json, reason, to_json
+from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.coord.base import RESULT_TTL_S, Coord
 from fogactors.coord.memory import MemoryCoord
 from fogactors.core import Events
@@ -144,7 +144,7 @@ class TaskQueueOptions:
         connect_timeout_s: seconds to wait for the broker.
         max_body: bytes that a task may have.
         consumer_timeout_s: the broker's; a handler's time limit must be less.
-        unknown_for_s: seconds for which a task waits for a worker that has a handler of its type, before it is a dead
+        unknown_for_s: seconds for which a task waits for a handler that accepts its type and data, before it is a dead
             letter; by default an hour, and 0 at `memory://`, where there is no other process.
     """
 
@@ -525,16 +525,21 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
         self._settings = settings
         self._queue = queue
         self._data = function.data_decoder(QueueTask, data_type)
+        self._args_shape = Any
+        self._result = Decoder(function, lambda: Any)  # The submitter chooses the type of the result.
 
     def ready(self) -> None:
         self._data.ready()
 
-    def bind(self, task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
         try:
-            data = self._data.decode(task.args)
+            return (self._data.decode(raw),), {}
         except BAD_VALUE as error:
-            text = f"task {task.name}: its data does not fit {self.qualname}: {reason(error)}"
+            text = f"task {self.name}: its data does not fit {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error
+
+    def bind(self, task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        (data,), _ = self.decode_args(task.args)
         given = QueueTask(
             task.name,
             data,

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from fogactors.calls import error_info, release_locals
-from fogactors.errors import TaskResultError, UnknownTask
+from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.tasks.conversation import correlated
 from fogactors.tasks.frames import (
     HEADER,
@@ -25,6 +25,7 @@ from fogactors.tasks.frames import (
     Done,
     Failed,
     Load,
+    Mismatched,
     Outcome,
     Ready,
     Run,
@@ -173,7 +174,12 @@ def _run(job: Run) -> Outcome:
     try:
         definition = _find(job.module, job.name)
         policy = definition.retry
-        args, kwargs = definition.fill(job.args, job.about)
+        try:
+            args, kwargs = definition.fill(job.args, job.about)
+        except TaskArgumentError:
+            if (why := definition.mismatch(job.args)) is None:
+                raise
+            return Mismatched(why)
         with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
             returned = definition.fn(*args, **kwargs)
             if inspect.iscoroutine(returned):  # a plain decorator around an async function

@@ -124,17 +124,20 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
-    """This executor does not know the task's name, and offers it to others for up to `for_s` seconds.
+    """This executor does not know the task's name or signature, and offers it to others for up to `for_s` seconds.
 
-    Emitted once for each name.
+    Emitted once for each name. `mismatch` describes the arguments that do not match; it is empty for an unknown name.
     """
 
     for_s: float
+    mismatch: str = ""
 
     level = "warning"
 
     def __str__(self) -> str:
         offered = f"such tasks are offered to other workers for up to {self.for_s:g} s"
+        if self.mismatch:
+            return f"{self.worker} has a different signature for {self.mismatch}; {offered}"
         return f"{self.worker} has no handler of {self.name}; {offered}"
 
 

@@ -74,6 +74,12 @@ class Skipped(Struct, frozen=True, array_like=True, tag="skipped"):
     reason: str
 
 
+class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
+    """The reply when the arguments do not match the child's code, which may be newer than its parent's."""
+
+    why: str
+
+
 class Failed(Struct, frozen=True, array_like=True, tag="failed"):
     """The answer of a task that failed.
 
@@ -89,8 +95,8 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
 
 
 Command = Setup | Load | Run
-Outcome = Done | Skipped | Failed
-Answer = Ready | Done | Skipped | Failed
+Outcome = Done | Skipped | Mismatched | Failed
+Answer = Ready | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
+from fogactors.calls import read_signature
 from fogactors.errors import ConfigError, StoppedAtBoot
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class Resource(Generic[T]):
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
             raise ConfigError(f"resource {self.name}: write a generator, which yields it and closes it after that")
-        if inspect.signature(function).parameters:
+        if read_signature(function).parameters:
             raise ConfigError(f"resource {self.name}: its function takes no arguments")
         self._function = function
         # By event loop, because most network clients belong to one.

@@ -110,7 +110,7 @@ class Step:
         if task_id and is_worker_process():
             raise function.refused("a worker process cannot reach the store; define the task without process=True")
         self._function = function
-        self._decode_result = _decoder_for(function, call)
+        self._encode_result, self._decode_result = _codec_for(function, call)
 
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
@@ -158,7 +158,7 @@ class Step:
 
     def _encode(self, returned: object) -> str:
         try:
-            value = to_json(returned)
+            value = self._encode_result(returned)
             if self._store is not None and len(value) > self._store.max_bytes:
                 raise ValueError(f"it has {len(value)} bytes, more than {self._store.max_bytes}; return a reference")
         except BAD_VALUE as error:
@@ -176,16 +176,16 @@ class Step:
             raise TaskResultError(text) from error
 
 
-def _decoder_for(function: Function, call: partial[Any]) -> Callable[[bytes], Any]:
-    """Return the decoder of a step's result. Raises `TaskDefinitionError` if no result could be decoded."""
+def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    """Return the encoder and decoder of a step's result. Raises `TaskDefinitionError` if no result could be decoded."""
     if inspect.ismethod(method := call.func) and (decode := getattr(method, "step_decoder", None)):
-        return lambda stored: decode(method.__self__, stored, call)
+        return to_json, lambda stored: decode(method.__self__, stored, call)
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
     if _contains_handle(decoder.ready()):
         raise function.refused(
             "a Handle is stored as its ID; annotate it as str, or pass the submit method: ctx.step(name, task.submit)"
         )
-    return decoder.decode
+    return decoder.encode_result, decoder.decode
 
 
 def _contains_handle(hint: Any) -> bool:

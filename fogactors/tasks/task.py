@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Para
 from msgspec import UNSET, MsgspecError, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, from_json, reason, to_json
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, from_json, is_json, reason
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, TaskResultError, WireError
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.context import About, Context, step_decoder
@@ -136,6 +136,8 @@ class TaskDef(Generic[P, R]):
     """The service to which `submit` publishes the task."""
     limit: Limit | None = None
     """What `at_once`, `rate` and `per` say."""
+    _args_shape: Any = dict
+    """The JSON type of well-formed arguments."""
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -348,6 +350,19 @@ class TaskDef(Generic[P, R]):
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
+    def mismatch(self, raw: Raw | bytes) -> str | None:
+        """Return why well-formed arguments do not match this version of the task, or `None`.
+
+        Another version may accept them. Malformed arguments match no version, so the attempt reports them instead.
+        """
+        try:
+            self.decode_args(raw)
+        except TaskArgumentError as error:
+            return str(error) if is_json(raw, self._args_shape) else None
+        except Exception:  # A user's validator failed. The attempt reports that with its traceback, and may retry.
+            return None
+        return None
+
     def limit_key(self, raw: Raw) -> str:
         """Return the text that calls under the same limit share; empty without `per`. Raises `TaskArgumentError`."""
         if self.limit is None or not self.limit.per:
@@ -373,9 +388,9 @@ class TaskDef(Generic[P, R]):
         return args, kwargs
 
     def encode_result(self, value: object) -> Raw:
-        """Return a result as JSON. Raises `TaskResultError` if it has no JSON form."""
+        """Return a result as JSON. Raises `TaskResultError` if it has no JSON form or would change."""
         try:
-            return Raw(to_json(value))
+            return Raw(self._result.encode_result(value))
         except Exception as error:  # a method of the value may raise any error
             raise TaskResultError(reason(error)) from error
 

@@ -19,6 +19,7 @@ from shop.orders import order
 from shop.tasks import charge
 
 from fogactors import PermanentError
+from fogactors.errors import TaskArgumentError
 
 used = []
 signals = []
@@ -132,6 +133,16 @@ class Tasks(SimpleTestCase):
     def test_an_argument_without_a_json_form_is_refused(self):
         with self.assertRaisesMessage(TypeError, "Unsupported type"):
             charge.enqueue(object(), cents=1)
+
+    def test_arguments_that_would_change_are_rejected(self):
+        with self.assertRaisesMessage(TypeError, "args[0]: int keys would arrive as str"):
+            charge.enqueue({7: "order"}, cents=1)
+        with self.assertRaisesMessage(TypeError, "kwargs['order']: bytes would arrive as str"):
+            charge.enqueue(order=b"7", cents=1)
+
+    def test_arguments_are_checked_against_the_signature(self):
+        with self.assertRaisesMessage(TaskArgumentError, "unexpected keyword argument 'currency'"):
+            charge.enqueue("order-7", cents=1, currency="EUR")
 
     async def test_enqueue_in_an_event_loop_says_what_to_do(self):
         with self.assertRaisesMessage(SynchronousOnlyOperation, "use `await task.aenqueue(...)`"):

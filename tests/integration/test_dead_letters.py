@@ -109,7 +109,7 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
             if poison.is_task:
                 result = await submitter.handle(id_).outcome(10)  # recorded after the letter is sent
                 assert (result.state, result.error.type, result.attempts) == ("failed", poison.error, found.attempts)
-                assert (found.task_id, found.attempts) == (id_, 1 if poison.reason == "bad_arguments" else 0), name
+                assert (found.task_id, found.attempts) == (id_, 0), name
             else:
                 assert await coord.result(id_) is None
                 assert (found.task_id, found.correlation_id) == (None, "order-7"), name

@@ -186,7 +186,7 @@ async def test_a_handler_that_is_cancelled_exits_or_panics_has_failed(open_place
 
 @pytest.mark.asyncio
 async def test_an_unreadable_event_is_a_dead_letter_at_once(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+    async with open_place() as place, bus_at(place, unknown_for_s=0) as (bus, recorder):
         s, got = word(), Got()
         numbers = await bus.subscribe(f"{s}.#", got.hear, group="numbers", data_type=int)
         texts = await bus.subscribe(f"{s}.#", got.hear, group="texts", data_type=str)

@@ -198,7 +198,7 @@ async def test_nan_is_an_error_where_it_is_sent(way: Any, envelope: str):
 
 async def test_an_answer_that_cannot_be_sent_is_an_error_that_says_the_call_ran():
     async with as_call(typed(lambda given: math.inf, "Any")) as send:
-        with pytest.raises(RemoteError, match="was carried out, but its answer has no JSON form: NaN") as caught:
+        with pytest.raises(RemoteError, match="was carried out, but its answer cannot be sent: NaN") as caught:
             await send(1)
         assert caught.value.type == "BadAnswer"
 

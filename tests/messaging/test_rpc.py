@@ -332,7 +332,7 @@ async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_place: O
     ):
         server.register_handler(give)
         await server.start()
-        with pytest.raises(RemoteError, match="give was carried out, but its answer has no JSON form") as caught:
+        with pytest.raises(RemoteError, match="give was carried out, but its answer cannot be sent") as caught:
             await client.call(server.service, "object")
         assert caught.value.type == "BadAnswer"
         with pytest.raises(RemoteError, match="give was carried out, but its answer is too large"):

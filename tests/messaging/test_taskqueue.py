@@ -155,7 +155,7 @@ class Found:
 
 
 async def test_data_and_results_are_typed_by_annotation(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+    async with open_place() as place, queue_at(place, word(), unknown_for_s=0) as queue:
         at = datetime(2026, 1, 2, tzinfo=UTC)
 
         @queue.handler("paper")

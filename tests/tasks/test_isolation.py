@@ -141,7 +141,7 @@ async def test_retry_and_skip_are_returned_as_data() -> None:
 @pytest.mark.parametrize(
     ("module", "name", "args", "type_"),
     [
-        (SAMPLES, "add", b'{"a":"one"}', "TaskArgumentError"),
+        (SAMPLES, "add", b"[1]", "TaskArgumentError"),
         (SAMPLES, "nothing", b"{}", "UnknownTask"),
         ("no.such.module", "add", b"{}", "ModuleNotFoundError"),
     ],

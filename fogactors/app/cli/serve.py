@@ -368,7 +368,7 @@ async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]
     bus, name = program.settings.bus, f"{program.settings.node.name}-{service.name}-events"
     async with (
         Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes) as session,
-        service.serving(session, program.settings.coord.url),
+        service.serving(session, program.settings.coord.url, unknown_for_s=program.settings.tasks.unknown_for_s),
     ):
         yield
         await program.drain()

@@ -18,7 +18,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from fogactors.bus.base import Bus, Delivery
-from fogactors.calls import error_info
+from fogactors.calls import error_info, is_json
 from fogactors.coord.base import PAUSED_QUEUES, Coord
 from fogactors.coord.flows import FLOW
 from fogactors.core import Actor, Exit, StopRequested, Timer
@@ -35,11 +35,20 @@ from fogactors.tasks.executor.admission import (
     is_suspect,
     is_unknown,
     may_have_run,
-    next_delay_s,
     too_late,
     waited_s,
 )
-from fogactors.tasks.executor.attempt import Attempt, Cancelled, Crashed, GaveUp, NotRun, Outcome, Succeeded, error_of
+from fogactors.tasks.executor.attempt import (
+    Attempt,
+    Cancelled,
+    Crashed,
+    GaveUp,
+    Mismatch,
+    NotRun,
+    Outcome,
+    Succeeded,
+    error_of,
+)
 from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
@@ -67,6 +76,7 @@ from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_far
 from fogactors.tasks.tracing import NO_SPAN, Span, handling
+from fogactors.tasks.unknown import next_delay_s, unmatched
 
 KILL_S = 3.0
 """Seconds that cancelled work may take to end: a process to be reaped, a channel to be closed."""
@@ -456,7 +466,12 @@ class TierExecutor(Actor[Any]):
         self._is_recording = False
 
     async def _settle(self, held: Held, outcome: Outcome) -> None:
-        await self._settler.retry_until_published(held.delivery, lambda: self._settler.settle(held, outcome))
+        if isinstance(outcome, Mismatch):
+            held.mismatch = outcome.why
+            step = partial(self._offer_to_others, held)
+        else:
+            step = partial(self._settler.settle, held, outcome)
+        await self._settler.retry_until_published(held.delivery, step)
         if held.definition.limit is not None and held.started is None and not isinstance(outcome, NotRun):
             self._jobs.start(self._limiter.withdraw(held, held.definition.limit))
         self._settled(held)
@@ -524,11 +539,16 @@ class TierExecutor(Actor[Any]):
         return True
 
     async def _offer_to_others(self, held: Held) -> None:
-        """Republish a task that another executor may know. Raises `BusError`."""
-        at = self._config.now()
+        """Republish a task that another executor may know, until it has waited too long. Raises `BusError`."""
+        at, for_s = self._config.now(), self._config.unknown_for_s
+        rest_s = for_s - held.task.unknown_s
+        if rest_s <= 0:  # For an unknown name, admission has checked this already.
+            error = TaskArgumentError(unmatched(held.mismatch, held.task.unknown_s))
+            await self._settler.gave_up(held, GaveUp("bad_arguments", error_info(error)))
+            return
         if self._unknown.is_new_name(held.task.name):
-            self.ctx.emit(TaskUnknown(**event_fields(held, self._config.worker, at), for_s=self._config.unknown_for_s))
-        rest_s = self._config.unknown_for_s - held.task.unknown_s
+            fields = event_fields(held, self._config.worker, at)
+            self.ctx.emit(TaskUnknown(**fields, for_s=for_s, mismatch=held.mismatch))
         await self._settler.offer_to_others(held, min(rest_s, next_delay_s(held.task.unknown_s)))
         self._unknown.add(held, at, self.ctx.now())
 
@@ -589,6 +609,8 @@ class TierExecutor(Actor[Any]):
         prepared = await self._flows.prepare(held.task, held.definition)
         if isinstance(prepared, Task):
             held.task = prepared
+            if why := held.definition.mismatch(prepared.args):
+                held.stopped = held.stopped or Mismatch(why)
         else:
             held.stopped = held.stopped or prepared
         await (self._run(held) if limit is None else self._run_limited(held, limit))
@@ -603,6 +625,8 @@ class TierExecutor(Actor[Any]):
             delay_s = await self._limiter.acquire(held, limit)
         except TaskArgumentError as error:
             self._release_unrun(held)
+            if is_json(held.task.args, dict):  # The submitter's version of the task may have another `per`.
+                return await self._settle(held, Mismatch(str(error)))
             return await self._settle(held, GaveUp("bad_arguments", error_info(error)))
         if delay_s is not None:
             return await self._wait_for_permit(held, delay_s)

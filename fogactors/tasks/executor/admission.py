@@ -10,6 +10,7 @@ from msgspec import Struct
 from fogactors.bus.base import Delivery
 from fogactors.calls import brief, error_info
 from fogactors.coord.clock import SKEW_TOLD_S, Clock, skew_text
+from fogactors.coord.flows import FLOW
 from fogactors.errors import (
     MessageTooLarge,
     TaskDefinitionError,
@@ -26,12 +27,13 @@ from fogactors.tasks.executor.intake import Subscription
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED, Held, failed_deliveries
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import TaskWhere
-from fogactors.tasks.retry import close_enough, step_for
+from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import task as define
 from fogactors.tasks.tiers import Amount, Tiers
 from fogactors.tasks.times import longest_s, too_long
+from fogactors.tasks.unknown import duration, next_delay_s
 from fogactors.wire.codec import decode
-from fogactors.wire.topology import RETRY_STEPS_S, TASK_DELIVERY_LIMIT, delayed_s
+from fogactors.wire.topology import TASK_DELIVERY_LIMIT, delayed_s
 
 if TYPE_CHECKING:
     from fogactors.tasks.executor.config import ExecutorConfig
@@ -52,7 +54,7 @@ async def _unknown() -> None: ...
 
 
 UNKNOWN_TASK: Final = _unknown
-"""The definition of a held task that this executor does not know. It never runs."""
+"""The definition of a held task whose name or signature this executor does not know. It never runs."""
 
 
 class Refused(Struct, frozen=True):
@@ -112,7 +114,7 @@ class Admission:
                 if task.unknown_s < self._unknown_for_s:
                     return Held(task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, self._time_limit_s)
                 if task.unknown_s:
-                    raise UnknownTask(f"no executor knew it for {_span(task.unknown_s)}; {error}") from None
+                    raise UnknownTask(f"no executor knew it for {duration(task.unknown_s)}; {error}") from None
                 raise
             limit_s = task.time_limit or definition.time_limit or self._time_limit_s
             if (why := too_long(limit_s, self._longest_s)) is not None:
@@ -127,6 +129,9 @@ class Admission:
             info, reason = error_info(error), _REASONS.get(type(error), "rejected")
             ran = task.attempt - 1 + failed_deliveries(task, delivery)
             return Refused(subscription, delivery, of_task(task, delivery, reason, info, attempts=ran, at=at), task)
+        # The arguments of a flow step are checked later, when its input has been read.
+        if FLOW not in task.id and (why := definition.mismatch(task.args)):
+            return Held(task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, limit_s, mismatch=why)
         return Held(task, definition, delivery, subscription, source, amount, since, limit_s)
 
     def _check(self, task: Task, delivery: Delivery) -> None:
@@ -138,10 +143,6 @@ class Admission:
         if task.crashes > CRASHES_ALLOWED:
             # The broker counts anew after each publish, so the message carries the earlier crashes.
             raise WorkerLost(DIED)
-
-
-def _span(seconds: float) -> str:
-    return f"{seconds / 60:.0f} min" if seconds >= 120 else f"{seconds:.0f} s"
 
 
 _NOTHING: Final = Amount(0.0, 0)
@@ -214,16 +215,11 @@ def waited_s(task: Task, now: datetime) -> float:
     return max(0.0, (now - ready).total_seconds())
 
 
-# -- tasks with an unknown name
-
-
-def next_delay_s(waited_s: float) -> int:
-    """Return the next delay of a task that has waited this long for an executor that knows it. Seconds."""
-    return step_for(waited_s / 4, RETRY_STEPS_S)
+# -- tasks with an unknown name or signature
 
 
 class UnknownTasks:
-    """The tasks with an unknown name that one executor has republished.
+    """The tasks with an unknown name or signature that one executor has republished.
 
     Another executor may know them, as during a rolling deploy. So they go through the delay queues, each time for a
     quarter of the time that they have waited so far. No attempt and no crash is counted. The message carries the sum of
@@ -255,6 +251,7 @@ class UnknownTasks:
         while len(self._delayed) >= REMEMBERED:
             del self._delayed[next(iter(self._delayed))]
         delay_s = next_delay_s(held.task.unknown_s)
+        why = f" with these arguments ({held.mismatch})" if held.mismatch else ""
         where = TaskWhere(
             state="waiting",
             name=held.task.name,
@@ -262,7 +259,7 @@ class UnknownTasks:
             since=at,
             mode=held.definition.mode,
             worker=self._worker,
-            note=f"it does not know this task, which is offered to all executors again after {delay_s} s",
+            note=f"it does not know this task{why}, which is offered to all executors again after {delay_s} s",
         )
         self._delayed[held.task.id] = (now + delay_s, where)
 

@@ -31,7 +31,7 @@ from fogactors.messages import ErrorInfo, Reason, Task
 from fogactors.tasks.context import About
 from fogactors.tasks.conversation import join
 from fogactors.tasks.executor.jobs import Job, TimeLimits
-from fogactors.tasks.frames import Done, Failed, Skipped
+from fogactors.tasks.frames import Done, Failed, Mismatched, Skipped
 from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
 from fogactors.tasks.task import TaskDef
@@ -76,20 +76,28 @@ class NotRun(Struct, frozen=True):
     why: str
 
 
+class Mismatch(Struct, frozen=True):
+    """The task does not match this worker's code, but may match another worker's. No attempt is counted."""
+
+    why: str
+
+
 class Cancelled(Struct, frozen=True):
     """The task was cancelled while this executor had it."""
 
 
-Outcome = Cancelled | Succeeded | TryAgain | GaveUp | Crashed | NotRun
+Outcome = Cancelled | Succeeded | TryAgain | GaveUp | Crashed | NotRun | Mismatch
 
 
-def error_of(outcome: TryAgain | GaveUp | Crashed | NotRun) -> ErrorInfo:
+def error_of(outcome: TryAgain | GaveUp | Crashed | NotRun | Mismatch) -> ErrorInfo:
     """Return why an attempt did not succeed."""
     match outcome:
         case Crashed(text):
             return ErrorInfo(type=ChildCrashed.__name__, message=text)
         case NotRun(text):
             return ErrorInfo(type=StartFailed.__name__, message=text)
+        case Mismatch(text):
+            return ErrorInfo(type=TaskArgumentError.__name__, message=text)
         case _:
             return outcome.error
 
@@ -145,7 +153,7 @@ class Attempt:
         limit_s = task.time_limit or definition.time_limit or self._time_limit_s
         try:
             if definition.mode == "process":
-                return self._bounded(await self._in_process(task, definition, limit_s, memory_mb))
+                return await self._in_process(task, definition, limit_s, memory_mb)
             args, kwargs = definition.bind(task)
             join(task.correlation_id or task.id, task.id)
             if definition.mode == "thread":
@@ -255,7 +263,7 @@ class Attempt:
 
     async def _in_process(
         self, task: Task, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None
-    ) -> Succeeded:
+    ) -> Succeeded | Mismatch:
         outcome = await self._pool.run(
             definition.module,
             definition.name,
@@ -266,7 +274,9 @@ class Attempt:
         )
         match outcome:
             case Done(value, note):
-                return Succeeded(Raw(value), note)
+                return self._bounded(Succeeded(Raw(value), note))
+            case Mismatched(why):
+                return Mismatch(why)
             case Skipped():
                 return Succeeded(_NULL)
             case Failed():

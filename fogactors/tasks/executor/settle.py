@@ -36,7 +36,7 @@ from fogactors.tasks.events import (
     TaskRetried,
     WorkerCrashed,
 )
-from fogactors.tasks.executor.attempt import Cancelled, Crashed, GaveUp, NotRun, Outcome, Succeeded, TryAgain
+from fogactors.tasks.executor.attempt import Cancelled, Crashed, GaveUp, Mismatch, NotRun, Succeeded, TryAgain
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.policy import Source
 from fogactors.tasks.executor.store import Store
@@ -80,6 +80,7 @@ class Held(Struct, eq=False):
         ended: when it ended.
         is_abandoned: whether its thread runs on after its time limit, and keeps its share.
         stopped: the outcome if the executor ends the attempt.
+        mismatch: why its arguments do not match this worker's signature; empty if they do.
         looked_up: whether the store was asked about it, which registers the start of its attempt there.
         is_suspended: whether it runs, but has released its share to wait for another task.
         result: the result of its success, once it was offered to the store.
@@ -100,7 +101,8 @@ class Held(Struct, eq=False):
     ended: datetime | None = None
     is_abandoned: bool = False
     job: Job | None = None
-    stopped: Cancelled | Crashed | GaveUp | NotRun | None = None
+    stopped: Cancelled | Crashed | GaveUp | NotRun | Mismatch | None = None
+    mismatch: str = ""
     looked_up: bool = False
     is_suspended: bool = False
     result: TaskResult | None = None
@@ -220,7 +222,7 @@ class Settler:
         """Leave the start of a delivery in the store, where it counts as a crash."""
         self._begun = {held: its for held, its in self._begun.items() if held.delivery is not delivery}
 
-    async def settle(self, held: Held, outcome: Outcome) -> None:
+    async def settle(self, held: Held, outcome: Succeeded | Cancelled | TryAgain | GaveUp | Crashed | NotRun) -> None:
         """Take the steps that follow an outcome. Raises `BusError`: then nothing is settled."""
         match outcome:
             case Succeeded():
@@ -277,6 +279,7 @@ class Settler:
         changes = {
             "attempt": held.task.attempt + 1,
             "crashes": 0,
+            "unknown_s": 0,
             "hops": held.task.hops + 1,
             "not_before": due if self.store.clock.is_shared else None,
             "wait_s": outcome.delay_s,
@@ -338,11 +341,11 @@ class Settler:
 
     async def postpone(self, held: Held, wait_s: float) -> None:
         """Put a task that waits for a permit into a delay queue of at most `wait_s` seconds. Raises `BusError`."""
-        await self._put_back(held, wait_s)
+        await self._put_back(held, wait_s, unknown_s=0)
         await self._ack(held)
 
     async def offer_to_others(self, held: Held, wait_s: float) -> None:
-        """Republish a task with an unknown name, for an executor that knows it. Raises `BusError`."""
+        """Republish a task with an unknown name or signature, for an executor that knows it. Raises `BusError`."""
         await self._put_back(held, wait_s, unknown_s=held.task.unknown_s + wait_s)
         await self._ack(held)
 

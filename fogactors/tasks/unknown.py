@@ -1,0 +1,21 @@
+"""The waiting rules for tasks and events that only another worker may understand, as during a rolling deploy."""
+
+from __future__ import annotations
+
+from fogactors.tasks.retry import step_for
+from fogactors.wire.topology import RETRY_STEPS_S
+
+
+def next_delay_s(waited_s: float) -> int:
+    """Return the next delay, in seconds, of a message that has already waited `waited_s` for a matching worker."""
+    return step_for(waited_s / 4, RETRY_STEPS_S)
+
+
+def unmatched(mismatch: str, waited_s: float) -> str:
+    """Return the error message for the dead letter of a message that matched no worker's signature."""
+    return f"no worker accepted it for {duration(waited_s)}; {mismatch}" if waited_s else mismatch
+
+
+def duration(seconds: float) -> str:
+    """Format a waiting time for an error message."""
+    return f"{seconds / 60:.0f} min" if seconds >= 120 else f"{seconds:.0f} s"
