@@ -297,9 +297,7 @@ class Submitter:
         """Return the tier of a task with these needs. Raises `NoTierFits`."""
         if tier is None and cpu is None and memory_mb is None:
             return self._tiers.lightest.name
-        tier = tier or self._tiers.smallest_for(cpu, memory_mb).name
-        self._tiers.amount(tier, cpu, memory_mb)
-        return tier
+        return self._tiers.select(tier, cpu, memory_mb)
 
     @property
     def flows(self) -> FlowStore:

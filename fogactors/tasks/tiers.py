@@ -97,6 +97,12 @@ class Tiers:
             f"has {largest.cpu:g} cores and {largest.memory_mb} MiB"
         )
 
+    def select(self, tier: str | None, cpu: float | None, memory_mb: float | None) -> str:
+        """Return the name of a task's tier: the given one, or the smallest that fits. Raises `NoTierFits`."""
+        tier = tier or self.smallest_for(cpu, memory_mb).name
+        self.amount(tier, cpu, memory_mb)
+        return tier
+
     def amount(self, tier: str, cpu: float | None, memory_mb: float | None) -> Amount:
         """Return the stated needs of a task, and the tier's share for those not stated. Raises `NoTierFits`."""
         home = self.get(tier)

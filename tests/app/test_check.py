@@ -1,6 +1,8 @@
 """The cross-checks, as a table: one change to the defaults, and what is found."""
 
+import json
 import re
+import subprocess
 import sys
 from dataclasses import replace
 
@@ -101,3 +103,45 @@ def test_a_task_that_outlasts_what_the_broker_allows_is_found():
         "split the task, or raise that key and run `fogactors topology apply`"
     ]
     assert not list(overlong(changed(bus={"consumer_timeout_s": 7260.0}), registry))
+
+
+UNRUNNABLE = """
+from __future__ import annotations
+from fogactors import Event, Service, task, use
+shop = Service("shop")
+@task
+def price() -> Decimal: ...
+@shop.task
+def charge(order: Order): ...
+@shop.task(tier="huge")
+def render(): ...
+@shop.task(time_limit=7200)
+def export(): ...
+@shop.on("order.paid")
+def on_paid(event: Event[Payment]): ...
+@shop.rpc
+def estimate(part: Part): ...
+@shop.every(minutes=5)
+def digest(user: int): ...
+@shop.resource
+def database(): yield
+@shop.on("order.sent")
+def fine(event: Event[int], db: Connection = use(database)): ...
+"""
+
+
+@pytest.mark.parametrize("arguments", [["--import", "jobs"], ["jobs:shop"]], ids=["module", "service"])
+def test_check_reports_everything_that_can_never_run(arguments, tmp_path):
+    (tmp_path / "jobs.py").write_text(UNRUNNABLE)
+    command = [sys.executable, "-m", "fogactors", "check", "--json", *arguments]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 2, done.stderr
+    assert {each["text"].partition(":")[0] for each in json.loads(done.stdout)["findings"]} == {
+        "task jobs.price",
+        "task jobs.charge",
+        "task jobs.render",
+        "task jobs.export",
+        "handler on_paid of order.paid",
+        "call shop.estimate",
+        "schedule shop/digest",
+    }

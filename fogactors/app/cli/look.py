@@ -9,10 +9,12 @@ import msgspec
 import typer
 
 from fogactors.app.check import check as find
+from fogactors.app.check import unrunnable
 from fogactors.app.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line, remote_settings
 from fogactors.app.cli.control import NodeOption, WaitOption, print_replies
-from fogactors.app.program import role_context
+from fogactors.app.program import role_context, tiers_of
 from fogactors.app.reach import ANSWER_S, command_roles
+from fogactors.app.service import find_service
 from fogactors.app.services import Embedded
 from fogactors.app.settings_load import SECRET_KEYS, masked
 from fogactors.bus import MemoryBroker
@@ -40,13 +42,16 @@ def _shown(key: str, value: object) -> object:
 
 
 def check(
+    services: Annotated[list[str] | None, typer.Argument(metavar="[MODULE:NAME]...", help="Services to check.")] = None,
     imports: Imports = None,
     json: Json = False,
     values: Annotated[bool, typer.Option("--values", help="Also print every value and its source.")] = False,
 ) -> None:
-    """Check actors.toml, the environment and the task modules, and report conflicting settings."""
+    """Report conflicting settings, and tasks, handlers, calls and schedules that can never run."""
     settings = load_settings(imports)
     findings = find(settings)
+    findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
+    findings.sort(key=lambda finding: finding.level)
     failed = any(finding.level == "error" for finding in findings)
     rows = [_Row(key, _shown(key, value), settings.source(key)) for key, value in settings.items()]
     if json:
