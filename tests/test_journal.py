@@ -272,7 +272,7 @@ async def test_a_folder_has_one_process_and_no_newer_version(tmp_path):
     async with Journal.open(tmp_path):
         with pytest.raises(ConfigError, match="is in use by process"):
             await Journal.open(tmp_path).__aenter__()
-    with sqlite3.connect(tmp_path / NAME) as connection:
+    with closing(sqlite3.connect(tmp_path / NAME)) as connection:
         connection.execute("PRAGMA user_version = 99")
     with pytest.raises(ConfigError, match="newer version"):
         await Journal.open(tmp_path).__aenter__()

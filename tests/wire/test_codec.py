@@ -35,7 +35,8 @@ def task(**more) -> Task:
         (TASK.replace(b"task/1", b"task"), "'task' names no version"),
         (TASK.replace(b"task/1", b"task/" + b"9" * 5000 + b"x"), "names no version"),
         (TASK.replace(b"a-1", b"\xff"), "utf-8"),
-        (TASK.replace(b'"n"', b'"n","args":' + b"[" * 100_000), "recursion"),
+        # Since Python 3.14, the stack size determines whether this is a recursion error or a syntax error.
+        (TASK.replace(b'"n"', b'"n","args":' + b"[" * 100_000), "Task: "),
         (TASK.replace(b"2026-01-02T03:04:05Z", b"0001-01-01T00:00:00+23:59"), "a time that no year of UTC has"),
         (TASK.replace(b'"n"', b'"n","attempt":-1'), "Expected `int` >= 1 - at `$.attempt`"),
         (TASK.replace(b'"n"', b'"n","priority":"' + b"x" * 20_000 + b'"'), "Invalid enum value 'xxx"),
