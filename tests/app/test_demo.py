@@ -136,7 +136,7 @@ def test_unparsable_source_is_a_result(fogactors, folder):
 
 
 @pytest.mark.parametrize(
-    "source", [b"x = (\n", b"if x:\n    a\n  b\n", b"\xff\n", b"x\ny\n'\xff'\n", b"# coding: hex\nx\n", b"(\n\0"]
+    "source", [b"x = (\n", b"if x:\n    a\n  b\n", b"\xff\n", b"x\ny\n'\xff'\n", b"# coding: hex\nx\n", b" x\n\0("]
 )
 def test_tokenizer_errors_are_returned_as_unparsable(tmp_path, source):
     (tmp_path / "bad.py").write_bytes(source)

@@ -27,7 +27,6 @@ LAYOUT: Final = frozenset(
         tokenize.NEWLINE,
         tokenize.INDENT,
         tokenize.DEDENT,
-        tokenize.ENCODING,
         tokenize.ENDMARKER,
     )
 )
@@ -103,14 +102,18 @@ def tokens(path: Path) -> Tokens | Unparsable:
         return Unparsable(error.args[0].replace(f" for {str(path)!r}", ""))
     except (UnicodeError, LookupError) as error:  # The declared encoding is wrong, or is not a text encoding.
         return Unparsable(str(error))
+    except SystemError as error:  # Python 3.12 and 3.13 wrap the error for a null byte after an indented line.
+        if not isinstance(error.__cause__, SyntaxError):
+            raise
+        return Unparsable(error.__cause__.msg)
 
 
 def _count_tokens(path: Path) -> Tokens:
     kinds = Counter[int]()
     code: set[int] = set()
     last = 0
-    with path.open("rb") as file:
-        for token in tokenize.tokenize(file.readline):
+    with tokenize.open(path) as file:
+        for token in tokenize.generate_tokens(file.readline):
             kinds[token.type] += 1
             last = token.start[0]
             if token.type not in LAYOUT:
