@@ -58,7 +58,7 @@ def to_json(value: Any) -> bytes:
     # msgspec writes null for NaN. Only then is the value looked at, because most messages hold no null.
     if b"null" in raw and value is not None and (path := _find_nan(value)) is not None:
         where = f" - at `${path}`" if path else ""
-        raise ValueError(f"NaN and infinity are no JSON; send None or text instead{where}")
+        raise ValueError(f"NaN and infinity are not valid JSON; send None or a string instead{where}")
     return raw
 
 
@@ -344,7 +344,7 @@ class Decoder:
         A function without a return annotation returns plain JSON, whose type the reader chooses.
 
         Raises:
-            BAD_VALUE: the value has no JSON form, or would change when decoded.
+            BAD_VALUE: the value is not JSON serializable, or would change when decoded.
         """
         raw = to_json(value)
         if value is None or self._type is Any:

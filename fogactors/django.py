@@ -93,7 +93,7 @@ class State(Struct, kw_only=True, omit_defaults=True):
 
     def _finished_at(self, ended: messages.TaskResult) -> datetime:
         finished = ended.finished if settings.USE_TZ else timezone.make_naive(ended.finished)
-        # The start is measured by the worker's clock, which may be ahead of the store's.
+        # The start time comes from the worker's clock, which may be ahead of the store's.
         return max(finished, self.last_attempted_at or finished, key=_aware)
 
     def result(self, task: Task, id: str, ended: messages.TaskResult | None = None) -> TaskResult:  # noqa: A002
@@ -303,7 +303,7 @@ class FogactorsBackend(BaseTaskBackend):
         """Publish a call of a task; returns when the broker has it, whether or not a transaction is open.
 
         Raises:
-            TypeError: an argument has no JSON form, or would arrive changed.
+            TypeError: an argument is not JSON serializable, or would change when decoded.
             TaskArgumentError: the arguments do not match the function's parameters.
             BusUnavailable, QueueFull, MessageTooLarge: the broker does not take it.
         """

@@ -1,4 +1,4 @@
-"""A TCP listener that limits unauthenticated connections in number, size and time.
+"""A TCP listener that limits the number, input size and lifetime of unauthenticated connections.
 
 A connection is *pending* until its protocol reports a login. Rejecting new connections at the limit would let idle ones
 lock everyone out, and always evicting old ones would break a burst of legitimate clients. So new connections wait in
@@ -28,12 +28,12 @@ FLOOD_GRACE_S: Final = 0.1
 """The grace period right after an eviction. It is short, so that a flood drains from the backlog quickly."""
 RETRY_S: Final = 0.01
 GRACE_WAITS: Final = 8
-"""A grace period also spans this many waits of `RETRY_S`, because no client can log in while the loop is blocked."""
+"""The minimum number of `RETRY_S` waits in a grace period, because clients cannot log in while the loop is blocked."""
 ACCEPT_BATCH: Final = 16
 """Connections accepted per iteration of the event loop."""
 
 ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
-"""Creates the protocol of one connection. The protocol calls the argument once its client has logged in."""
+"""A factory for a connection's protocol. The protocol invokes the given callback once its client has logged in."""
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -55,7 +55,7 @@ async def accepting(
     Args:
         sock: a listening socket. The caller closes it, and also the authenticated connections.
         factory: creates the protocol of each connection.
-        max_bytes: how much a protocol receives before the login. Further input is delayed until the login.
+        max_bytes: the maximum number of bytes that a protocol receives before the login. Further input is deferred.
         ssl: enables TLS.
     """
     listener = _Listener(factory, max_bytes, ssl)
@@ -112,7 +112,7 @@ class _Listener:
         handshake.add_done_callback(self.handshakes.discard)
 
     async def _enforce_limit(self) -> None:
-        """Wait for a free slot, or evict the oldest connection of the host that has the most."""
+        """Wait for a free slot, or evict the oldest connection from the host with the most pending connections."""
         while len(self.pending) > self._limit:
             [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
             oldest, now = next(each for each in self.pending if each.host == host), self.loop.time()

@@ -135,7 +135,7 @@ def _item_changes(sent: Mapping[Any, Any], received: Mapping[Any, Any], path: Pa
 
 
 def _is_equivalent(sent: Any, received: Any) -> bool:
-    """Return whether a value without parts is unchanged, or was parsed as its annotation specifies."""
+    """Return whether a scalar value is unchanged, or was parsed as its annotation specifies."""
     kind, decoded = _class_of(sent), _class_of(received)
     if kind is not decoded and kind in _SCALARS:
         if kind is str:

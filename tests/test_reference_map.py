@@ -67,7 +67,7 @@ ARGUMENTS = {
     "callback": lambda channel, *_: channel.stop_consuming(),
 }
 EXPECTED_ERRORS = {"ack": ConfigError, "nack": ConfigError, "call": TimeoutError}
-"""These calls have no delivery or server."""
+"""These calls fail because the test provides no delivery to settle and no server to call."""
 
 
 @pytest.mark.parametrize("by_keyword", [False, True])

@@ -87,7 +87,7 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
         raise BusUnavailable(_not_running(link, service))
     if instance.project:  # Instances of earlier versions have no project and no links.
         if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
-            _log.warning("using the `fogactors up` of another directory, %s", instance.project)
+            _log.warning("using the `fogactors up` instance started in another directory: %s", instance.project)
         _link_service(service, _target(link), instance)
     return instance
 
@@ -138,7 +138,7 @@ def data_directory(services: Sequence[str] = ()) -> Path:
             return _target(link).parent
     base = _xdg("XDG_DATA_HOME", ".local/share")
     if base is None:
-        raise ConfigError("this user has no home directory for the data")
+        raise ConfigError("the current user has no home directory")
     first, separate = read_instance(base / "up" / INSTANCE_FILE), base / f"up-{_project_id()}"
     is_taken = first is not None and first.project != str(Path.cwd())
     return separate if is_taken or _exists(separate) else base / "up"
@@ -209,7 +209,7 @@ def forget(service: str = "") -> list[Path]:
 
 
 def legacy_file() -> Path | None:
-    """Return the path of that file, or `None` if there is no directory for it that this user owns."""
+    """Return the path of the legacy instance file, or `None` if this user owns no directory for it."""
     with suppress(OSError, AttributeError):  # There may be no temporary directory, and Windows has no user IDs.
         directory = next(iter(_override()), None) or _xdg("XDG_RUNTIME_DIR")
         directory = directory or Path(tempfile.gettempdir(), f"fogactors-{os.geteuid()}")

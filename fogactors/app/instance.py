@@ -50,7 +50,7 @@ def publishing(path: Path, instance: Instance) -> Generator[None]:
         try:
             stack.enter_context(_written(path, instance))
         except OSError:
-            # On a full disk, the previous file will do if it has the right URL.
+            # On a full disk, the previous file is sufficient if its URL is correct.
             previous = read_instance(path)
             if not previous or previous.url != instance.url or not lock(stack.enter_context(path.open("rb"))):
                 raise
@@ -111,7 +111,7 @@ def draft_of(path: Path) -> Path:
 
 
 def replace_durably(draft: Path, path: Path) -> None:
-    """Rename `draft` to `path` so that the change survives a power cut."""
+    """Rename `draft` to `path` so that the change survives a power failure."""
     draft.replace(path)
     directory = os.open(path.parent, os.O_RDONLY)
     try:

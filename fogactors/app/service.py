@@ -416,7 +416,7 @@ class Service:
 
     @property
     def handlers(self) -> tuple[_Subscription | RemoteFunction[..., Any, Any], ...]:
-        """Its event handlers and calls, for `fogactors check`."""
+        """The service's event handlers and calls, for `fogactors check`."""
         return (*self._subscriptions, *self._functions.values())
 
     # -- the connection

@@ -13,7 +13,7 @@ def failure_of(error: BaseException) -> BaseException | None:
     """Return the failure of the user's code, or `None` when `error` must be raised again.
 
     Every exception is a failure of the handler that raised it, also the panic of a Rust extension and `sys.exit()`,
-    which would otherwise end the work of all other handlers. The exceptions are Ctrl-C, a cancellation that we
+    which would otherwise end the work of all other handlers. This excludes Ctrl-C, a cancellation that we
     requested, and the `GeneratorExit` with which Python closes the calling coroutine.
 
     A cancellation that a library caused from inside becomes a `StrayCancellation`. If it passed, it would end a task

@@ -17,7 +17,7 @@ from fogactors.tasks.resources import Use
 
 CALL_S = 30.0
 RESEND_S = 0.02
-"""The shortest delay before a call is sent again after a worker with a different signature rejected it."""
+"""The minimum delay before retrying a call that a worker rejected because of a signature mismatch."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -80,7 +80,7 @@ class RemoteFunction(Generic[P, R, C]):
         """Have a worker run the function, and return its answer.
 
         During a rolling deploy, a worker with a different signature rejects the call without running it. The call is
-        then sent again, for up to half of the timeout.
+        then retried for up to half of the timeout.
 
         Raises:
             WireError: the arguments do not fit, or the answer is of another type.

@@ -57,7 +57,7 @@ from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Exchange,
 BAD_REQUEST: Final = "BadRequest"
 """The type of `RemoteError` for a request that does not fit its handler."""
 MISMATCH: Final = "the request does not fit"
-"""The start of that error's message, which distinguishes it from a handler's exception with the same name."""
+"""The message prefix that distinguishes a `BAD_REQUEST` error from a handler's exception with the same name."""
 BAD_ANSWER: Final = "BadAnswer"
 """The type of `RemoteError` for a request that was carried out, and whose answer cannot be sent."""
 TURN_S: Final = 0.25
@@ -147,7 +147,7 @@ class RPCServer(Connected, RPCServerOptions):
         return f"<RPCServer of {self.service}>"
 
     def with_concurrency(self, concurrency: int) -> RPCServer:
-        """Return an unconnected copy with the same handler and another concurrency. Raises `ConfigError`."""
+        """Return an unconnected copy with the same handler and a different concurrency. Raises `ConfigError`."""
         server = dataclasses.replace(self, concurrency=concurrency, prefetch=None)
         server._handler = self._handler
         return server

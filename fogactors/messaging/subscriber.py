@@ -382,7 +382,7 @@ class Subscriber(ConcurrentConsumer):
         letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # each group has a letter of its own
             reason=reason,
-            # A replay gets all its attempts and its full waiting time again.
+            # A replay resets the attempt count and the waiting time.
             body=amend(delivery.body, {"attempt": 1, "unknown_s": 0}, delivery.content_type),
             content_type=delivery.content_type,
             error=error,

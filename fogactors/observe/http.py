@@ -38,8 +38,8 @@ class HttpServer:
 
     Args:
         host: the address to listen on.
-        port: 0 selects a free port, which `address` then contains.
-        handler: instantiated for each request.
+        port: the port to listen on. 0 selects a free port, which is reported in `address`.
+        handler: the class to instantiate for each request.
         name: the name of the thread.
 
     Raises:

@@ -18,7 +18,7 @@ CHECK_INTERVAL_S: Final = 0.05
 MIN_GROWTH_BYTES: Final = 32 << 20
 GROWTH_RATIO: Final = 0.25
 BACKOFF_FACTOR: Final = 50
-"""After a collection that frees little, checks pause for this multiple of its CPU time."""
+"""After a collection that frees little memory, checks pause for this multiple of its CPU time."""
 
 
 class Collector:

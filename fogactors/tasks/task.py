@@ -351,7 +351,7 @@ class TaskDef(Generic[P, R]):
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
     def mismatch(self, raw: Raw | bytes) -> str | None:
-        """Return why well-formed arguments do not match this version of the task, or `None`.
+        """Return the reason why well-formed arguments do not match this version of the task, or `None`.
 
         Another version may accept them. Malformed arguments match no version, so the attempt reports them instead.
         """
@@ -388,7 +388,7 @@ class TaskDef(Generic[P, R]):
         return args, kwargs
 
     def encode_result(self, value: object) -> Raw:
-        """Return a result as JSON. Raises `TaskResultError` if it has no JSON form or would change."""
+        """Return a result as JSON. Raises `TaskResultError` if it cannot be encoded or would change when decoded."""
         try:
             return Raw(self._result.encode_result(value))
         except Exception as error:  # a method of the value may raise any error

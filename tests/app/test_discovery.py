@@ -100,7 +100,7 @@ def test_client_finds_instance_regardless_of_environment(home: Path, monkeypatch
 def test_client_installed_elsewhere_finds_instance_by_name(home: Path, caplog: pytest.LogCaptureFixture):
     with instance(home / "shop", "shop") as url, chdir(home / "blog"):
         assert client_url(home / "blog") == url
-    assert f"of another directory, {home / 'shop'}" in caplog.text
+    assert f"started in another directory: {home / 'shop'}" in caplog.text
 
 
 def test_client_of_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPatch):

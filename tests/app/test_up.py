@@ -231,7 +231,7 @@ def test_two_services_of_one_name_are_refused(here: Path):
 def test_a_service_with_a_broker_of_its_own_is_refused(here: Path):
     (here / "shop.py").write_text(SHOP.replace('Service("shop")', 'Service("shop", url="amqp://rabbitmq1")'))
     assert fog("up", "shop:shop") == (
-        "fogactors: service shop names its own broker with url=; remove that argument, or run `fogactors worker`\n"
+        "fogactors: service shop specifies a broker with url=; remove that argument, or run `fogactors worker`\n"
     )
 
 

@@ -191,7 +191,7 @@ async def test_a_handler_annotated_with_the_data_type_alone_is_refused(way: Any)
 @ways
 async def test_nan_is_an_error_where_it_is_sent(way: Any, envelope: str):
     async with way(typed(lambda given: None, envelope.format("Any"))) as send:
-        with pytest.raises(FogError, match="NaN and infinity are no JSON") as caught:
+        with pytest.raises(FogError, match="NaN and infinity are not valid JSON") as caught:
             await send({"mean": math.nan, "note": None})
         assert not isinstance(caught.value, RemoteError)
 

@@ -1,4 +1,4 @@
-"""The stand-in store of a task queue that has none."""
+"""The placeholder that a task queue uses when no store is configured."""
 
 from datetime import UTC, datetime
 

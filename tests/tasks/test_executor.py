@@ -92,7 +92,7 @@ async def test_a_failing_task_does_not_affect_others(task, how, kind, text):
     ("task", "how", "why"),
     [
         (tasks.bad, "object", "object has no JSON form"),
-        (tasks.bad, "nan", "NaN and infinity are no JSON"),
+        (tasks.bad, "nan", "NaN and infinity are not valid JSON"),
         (tasks.bad_thread, "large", "it has 70002 bytes, more than 65536"),
         (tasks.bad_process, "large", "it has 70002 bytes, more than 65536"),
     ],

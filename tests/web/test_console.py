@@ -272,7 +272,7 @@ async def test_configured_token_is_not_printed(up):
 
 @pytest.fixture(scope="module")
 def link(up, tmp_path_factory):
-    """The link that a second `up`, without configured logins, prints."""
+    """Provide the link printed by a second `up` that has no configured logins."""
     fog = Fog(Services("", ""), tmp_path_factory.mktemp("second"))
     try:
         process = fog.start("up", "--memory", RUNTIME_DIR=str(fog.folder))

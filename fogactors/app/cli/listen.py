@@ -1,4 +1,4 @@
-"""The address of `fogactors up`: listen on it, publish it, and forget it."""
+"""The broker endpoint of `fogactors up`, and the `fogactors forget` command."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """The way other processes reach an instance.
+    """The connection settings of an instance.
 
     Attributes:
         path: The instance file.
@@ -68,7 +68,7 @@ async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence
         try:
             stack.enter_context(publishing(endpoint.path, instance))
         except (OSError, ConfigError) as error:
-            if read_instance(endpoint.path):  # Clients would take this instance to be stopped.
+            if read_instance(endpoint.path):  # Clients would assume that this instance is stopped.
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
             say(f"listening on {_netloc(host, port)}")
             say(f"cannot write {endpoint.path}: {error}; set FOGACTORS_UP__PASSWORD here and FOGACTORS_URL for clients")
@@ -124,7 +124,7 @@ def forget(
     ] = None,
     json: Json = False,
 ) -> None:
-    """Stop using a stopped `fogactors up`, so that its services run in memory again.
+    """Detach services from a stopped `fogactors up`, so that they run in memory again.
 
     The data directory is not changed."""
     removed = discovery.forget(Service(service).name if service else "")

@@ -146,7 +146,9 @@ def up(
     settings = checked_settings(imports, is_client=False)
     address = None if listen is None else parse_address(listen)
     if (data is not None or memory or address) and not settings.bus.is_embedded:
-        raise ConfigError("--data, --memory and --listen apply to the embedded broker, but [bus] url names another one")
+        raise ConfigError(
+            "--data, --memory and --listen apply to the embedded broker, but [bus] url specifies an external broker"
+        )
     if data is not None and memory:
         raise ConfigError("--data and --memory contradict each other; give one of them")
     tiers = _tiers(settings, tier)
@@ -188,7 +190,7 @@ def _check_services(services: Sequence[Service]) -> None:
             raise ConfigError(f"two services are named {each.name}; they would take each other's tasks")
         if each.url is not None:
             raise ConfigError(
-                f"service {each.name} names its own broker with url=; remove that argument, or run `fogactors worker`"
+                f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
             )
 
 
@@ -378,7 +380,7 @@ async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]
 async def _reached_by_others(
     program: Program, endpoint: Endpoint, workers: Sequence[Service]
 ) -> AsyncGenerator[Settings]:
-    """Serve the broker and the store of this process to other processes. Yields settings that reach them."""
+    """Serve the broker and the store of this process to other processes. Yield their connection settings."""
     from fogactors.app.migrate import serving_migration  # here, because no other command needs them
     from fogactors.app.queues import serving_queues
     from fogactors.messaging.store_server import serving_store

@@ -207,7 +207,7 @@ class Ledger:
         """A heap of the best ratio, the path and all figures."""
         self.source = _Source()
         self.unparsable: list[tuple[str, str]] = []
-        """The path and reason of the first few unparsable source files."""
+        """The path and error message for each of the first few unparsable source files."""
 
     @property
     def missing(self) -> int:

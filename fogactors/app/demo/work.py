@@ -95,7 +95,7 @@ def _ratio(size: int, compressed: int) -> float:
 
 @task(name="demo.tokens", tier="heavy", cpu=True)
 def tokens(path: Path) -> Tokens | Unparsable:
-    """Count the tokens of a source file, in a process: this Python code would block the event loop."""
+    """Count the tokens of a source file. This runs in a worker process to avoid blocking the event loop."""
     try:
         return _count_tokens(path)
     except (SyntaxError, tokenize.TokenError) as error:

@@ -29,7 +29,7 @@ MOST_SESSIONS: Final = 1000
 FAILURES_A_MINUTE: Final = 10
 """Failed logins from one address, after which it must wait."""
 UNGUESSABLE_LENGTH: Final = 24
-"""A correct secret of this length never has to wait, so that others at the same address cannot lock its owner out."""
+"""Correct secrets at least this long bypass the rate limit, so clients at the same address cannot lock a user out."""
 
 HEADERS: Final = {
     "content-security-policy": (
@@ -136,7 +136,7 @@ class Access:
         return None
 
     def _sign_in_by_link(self, request: Request) -> Response:
-        """Exchange the token for a cookie. The redirect removes the token from the address bar, even a wrong one."""
+        """Exchange the token for a cookie. The redirect removes even an invalid token from the address bar."""
         response = RedirectResponse(f"{self.prefix}/", 303)
         with suppress(HTTPException):  # The redirect then leads to the login page.
             self.sign_in(request, response, "", request.query_params["token"])

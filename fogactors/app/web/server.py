@@ -36,7 +36,7 @@ CLOSE_S: Final = 2
 """Seconds that requests get to finish at a stop."""
 CONNECT_S: Final = 3.0
 MAX_ANONYMOUS_BYTES: Final = 32 * 1024
-"""The input that is read before a login: enough for the largest headers and the login form."""
+"""The maximum number of bytes read before a login: enough for the largest headers and the login form."""
 
 
 class _Server(uvicorn.Server):
@@ -105,7 +105,7 @@ class WebConsole(Actor[Any]):
         server = _Server(config)
 
         async def serve() -> None:
-            # Cancelled, uvicorn would leave its connections open. It ends within `CLOSE_S`.
+            # Cancelling uvicorn would leave its connections open. It exits within `CLOSE_S`.
             with anyio.CancelScope(shield=True):
                 await server.serve(sockets=[])
 
@@ -132,7 +132,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         is_guest: whether it runs inside `fogactors up`, which takes a free port if the default one is in use.
 
     Raises:
-        ConfigError: it cannot listen, or its certificate cannot be used.
+        ConfigError: the console cannot listen on its address, or its certificate cannot be used.
     """
     context, config = program.context, settings.console
     _check(settings)

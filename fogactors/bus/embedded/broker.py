@@ -290,7 +290,7 @@ class MemoryBroker:
         return queue.head if isinstance(queue, MemoryQueue) else None
 
     def undelivered(self) -> Iterator[tuple[str, str, Message]]:
-        """Yield each queued message that is in memory, preceded by its queue and its routing key."""
+        """Yield `(queue, routing key, message)` for each queued message that is in memory."""
         for name, queue in self._queues.items():
             if isinstance(queue, MemoryQueue):
                 yield from ((name, stored.key, stored.message) for stored in queue.in_memory())

@@ -32,11 +32,11 @@ from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
-"""By the specification, the smallest limit that a client may request, and the limit before the login."""
+"""The smallest frame size limit that AMQP allows a client to request. It also applies before the login."""
 CHANNEL_MAX: Final = 2047
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
-"""Time for a client to open the connection after its login."""
+"""The timeout for a client to open the connection after logging in."""
 CLOSE_S: Final = 3.0
 """Time for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4

@@ -317,7 +317,7 @@ class Thread:
         self._on_end: Callable[[], None] | None = None
         self._value: Any = None
         self._error: BaseException | None = None
-        """Reset once it is raised or abandoned, because its traceback forms a reference cycle with this object."""
+        """The thread's exception. It is cleared once raised or abandoned, to break a reference cycle."""
         self.scope: ThreadScope | None = None
         """The scope that `abandon` cancels. It must be set before `run` is called."""
 

@@ -35,7 +35,7 @@ from fogactors.wire.work import priority_of, work_delay_queue, work_queue, work_
 T = TypeVar("T")
 
 _BY_QUEUE_NAME: Final = Exchange("queues.direct", "direct")
-"""Replaces the default exchange, which the bus rejects because it grants write access to every queue."""
+"""A substitute for the default exchange, which the bus rejects because it grants write access to every queue."""
 _PROPERTIES: Final = ("content_type", "correlation_id", "message_id", "priority", "reply_to", "type")
 """The properties that have the same name and type in pika, `Message` and `Delivery`."""
 
@@ -104,7 +104,7 @@ class MessageQueueClient:
 
         Raises:
             ConfigError: The type is unsupported, or `durable` is false.
-            TopologyMismatch: The exchange exists with another type.
+            TopologyMismatch: The exchange exists with a different type.
         """
         if not durable or exchange_type not in ("direct", "topic", "fanout"):
             raise ConfigError(f"exchange {exchange_name!r} must be durable and of type direct, topic or fanout")
@@ -119,7 +119,7 @@ class MessageQueueClient:
 
         Raises:
             ConfigError: An argument is unsupported, or `durable` is false.
-            TopologyMismatch: The queue exists in RabbitMQ with other arguments.
+            TopologyMismatch: The queue exists in RabbitMQ with different arguments.
         """
         check_durable(queue_name, durable)
         try:
