@@ -52,3 +52,17 @@ def test_missing_service_fails_in_ci(run):
 def test_folder_determines_tier_and_timeout(run, folder, tier, seconds):
     source = f"import signal\ndef test_alarm(): assert {seconds - 60} < signal.alarm(0) <= {seconds}"
     assert run(folder, source, "-m", tier)[-1].startswith("1 passed")
+
+
+def test_timeout_also_interrupts_cleanup_and_teardown(run):
+    source = """
+import signal
+
+def test_hangs(request):
+    request.addfinalizer(signal.pause)
+    try:
+        signal.pause()
+    finally:
+        signal.pause()
+"""
+    assert run("tests/core", source, "--timeout=1.5", "--tb=native")[-1].startswith("1 failed, 1 error")

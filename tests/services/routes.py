@@ -190,12 +190,12 @@ async def choose_route(release: Release) -> Route:
 @contextmanager
 def _test_timeout_paused() -> Iterator[None]:
     """Pause pytest-timeout's alarm. A first download has a separate deadline and does not count against the test."""
-    remaining_s, _ = signal.setitimer(signal.ITIMER_REAL, 0)
+    remaining_s, interval_s = signal.setitimer(signal.ITIMER_REAL, 0)
     try:
         yield
     finally:
         if remaining_s:  # Zero would clear an alarm that a concurrent download has just restored.
-            signal.setitimer(signal.ITIMER_REAL, remaining_s)
+            signal.setitimer(signal.ITIMER_REAL, remaining_s, interval_s)
 
 
 async def _docker_engine() -> bool:
