@@ -249,7 +249,8 @@ def test_it_tells_systemd_when_it_is_up(here: Path, monkeypatch: pytest.MonkeyPa
 
 def test_the_unit_file_runs_the_command_with_its_options(here: Path):
     lines = fog("up", "-i", "jobs", "--data", 'my "100%" $data', "--service-file").splitlines()
-    start = rf'ExecStart={sys.executable} -m fogactors up -i jobs --data "my \"100%%\" $$data"'
+    python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
+    start = rf'ExecStart={python} -m fogactors up -i jobs --data "my \"100%%\" $$data"'
     assert {start, f"WorkingDirectory={here}", "Type=notify"} <= set(lines)
 
 

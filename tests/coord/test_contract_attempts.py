@@ -48,8 +48,8 @@ async def test_attempts_of_other_tasks_and_generations_are_independent(coord):
 
 
 async def test_an_attempt_expires(coord, harness):
-    assert await coord.begin(COPY, ttl_s=0.3)
-    await harness.advance(0.4)
+    assert await coord.begin(COPY, ttl_s=1)
+    await harness.advance(1.1)
     assert await coord.begin(replace(COPY, mark="12:00:02"), ttl_s=60)
 
 
@@ -59,7 +59,7 @@ AGAIN = replace(COPY, attempt=1, mark="", hops=0)
 
 
 async def record(coord):
-    assert await coord.record(result(state="failed"), ttl_s=0.3) == "recorded"
+    assert await coord.record(result(state="failed"), ttl_s=1) == "recorded"
 
 
 async def record_with_others(coord):
@@ -72,19 +72,19 @@ async def record_with_others(coord):
 
 async def record_behind_its_end(coord):
     """Begin after the result is recorded, and end a second time."""
-    await coord.record(result(), ttl_s=0.3)
+    await coord.record(result(), ttl_s=1)
     assert await coord.begin(COPY, ttl_s=60)
     assert await coord.record(result(state="failed"), ttl_s=60) == "duplicate"
 
 
 async def begin_behind_its_end(coord):
     """Begin after the result is recorded, and crash before a second end."""
-    await coord.record(result(), ttl_s=0.3)
+    await coord.record(result(), ttl_s=1)
     assert await coord.begin(COPY, ttl_s=60)
 
 
 async def cancel(coord):
-    await coord.cancel(result(state="cancelled"), ttl_s=0.3)
+    await coord.cancel(result(state="cancelled"), ttl_s=1)
 
 
 @pytest.mark.parametrize("end", [record, record_with_others, record_behind_its_end, begin_behind_its_end, cancel])
@@ -94,7 +94,7 @@ async def test_an_attempt_expires_with_the_result(coord, other, harness, end):
         assert await coord.begin(each, ttl_s=60)
     await end(coord)
     assert not await other.begin(AGAIN, ttl_s=60)
-    await harness.advance(0.4)
+    await harness.advance(1.1)
     assert await other.begin(AGAIN, ttl_s=60)
     for each in (replace(COPY, generation=1), *others):
         assert not await other.begin(replace(each, attempt=1, mark=""), ttl_s=60)
@@ -103,14 +103,14 @@ async def test_an_attempt_expires_with_the_result(coord, other, harness, end):
 async def test_the_result_of_an_older_generation_does_not_expire_an_attempt(coord, harness):
     await record(coord)
     assert await coord.begin(replace(COPY, generation=1), ttl_s=60)
-    await harness.advance(0.4)
+    await harness.advance(1.1)
     assert not await coord.begin(replace(AGAIN, generation=1), ttl_s=60)
 
 
 async def test_no_result_of_another_generation_expires_an_attempt(coord, harness):
     assert await coord.begin(replace(COPY, generation=1), ttl_s=60)
     await record(coord)
-    await harness.advance(0.4)
+    await harness.advance(1.1)
     assert not await coord.begin(replace(AGAIN, generation=1), ttl_s=60)
 
 
@@ -160,5 +160,5 @@ async def test_the_starts_of_an_earlier_publish_do_not_count_for_the_next(coord,
 async def test_starts_expire_with_the_result(coord, harness):
     assert await coord.begin(start("n1:a", AGAIN), ttl_s=60) == 1
     await record(coord)
-    await harness.advance(0.4)
+    await harness.advance(1.1)
     assert await coord.begin(start("n2:b", AGAIN), ttl_s=60) == 1

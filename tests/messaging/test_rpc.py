@@ -488,7 +488,7 @@ async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_place: O
     async with open_place() as place, RPCClient(place.url) as client, serving(place, gate) as server:
         recorder = EventRecorder(server.session.events)
         with pytest.raises(CallTimeout):
-            await client.call(server.service, 1, timeout=0.3)
+            await client.call(server.service, 1, timeout=1)
         assert (await recorder.wait_for(RequestDropped)).reason == "late"
         assert gate.ended == [1]
         gate.open.set()

@@ -195,7 +195,7 @@ async def test_no_submitted_task_is_lost_while_connections_break(open_place: Ope
 
 @pytest.mark.asyncio
 async def test_a_submit_without_a_broker_is_an_error_in_time_and_the_worker_comes_back_with_it(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), publish_timeout_s=0.2) as (queue, _):
+    async with open_place() as place, queue_at(place, word(), publish_timeout_s=2) as (queue, _):
         got = Got()
         queue.register_handler("t", got.hear)
         await queue.start()

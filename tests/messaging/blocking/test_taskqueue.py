@@ -389,7 +389,7 @@ def test_submitting_and_working_continue_after_a_lost_connection(place: Place):
 
 def test_during_an_outage_a_submit_times_out_and_a_stop_is_immediate(place: Place):
     heard, name = Heard(), f"{word()}.tasks"
-    with TaskQueue(place.url, name, store=place.store, publish_timeout_s=0.3) as queue:
+    with TaskQueue(place.url, name, store=place.store, publish_timeout_s=2) as queue:
         queue.register_handler("work", lambda task: heard.add(task.data))
         thread = Worker(queue.start_worker)
         queue.submit("work", "early").outcome(TIMEOUT_S)

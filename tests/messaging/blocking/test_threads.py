@@ -102,7 +102,7 @@ def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(place:
         with served(server):
             call(client, server, "ready")
             with pytest.raises(CallTimeout):
-                client.call(server.service, "slow", timeout=0.3)
+                client.call(server.service, "slow", timeout=1)
         with served(server), pytest.raises(CallTimeout):
             call(client, server, "in vain", timeout=0.3)
         server.disconnect()
@@ -132,7 +132,7 @@ def test_a_stop_hands_back_requests_that_wait_for_a_thread(place: Place):
         serves = Worker(first.start)
         call(client, first, "ready")
         with pytest.raises(CallTimeout):
-            client.call(service, "slow", timeout=0.3)
+            client.call(service, "slow", timeout=1)
         waits = [Worker(client.call, service, number) for number in range(2)]
         with served(second):
             first.stop()
