@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import anyio
@@ -39,12 +40,14 @@ async def find_python(*versions: str) -> str:
 
 def _installed(version: str) -> str | None:
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    candidates = [sys.executable, f"python{version}", *pyenv.glob(f"versions/{version}.*/bin/python")]
+    candidates = [sys.executable, f"python{version}"]
+    with suppress(PermissionError):  # PYENV_ROOT may be inherited from another user.
+        candidates += map(str, pyenv.glob(f"versions/{version}.*/bin/python"))
     for python in filter(None, map(shutil.which, candidates)):
         # A version manager's shim can exist and still fail, so ask the interpreter itself.
         done = subprocess.run([python, "--version"], capture_output=True, text=True, timeout=30, check=False)
         if done.stdout.startswith(f"Python {version}."):
-            return str(python)
+            return python
     return None
 
 
