@@ -664,30 +664,29 @@ async def test_waiting_for_a_result_times_out(open_place: OpenPlace):
 # -- without a store, with another exchange, by another hand
 
 
+@pytest.mark.services
+@pytest.mark.parametrize("open_place", ["rabbitmq"], indirect=True)  # A memory:// URL always has a store.
 async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open_place: OpenPlace):
-    async with open_place() as place:
-        if place.url.startswith("memory:"):
-            pytest.skip("there it has the store of its URL")
-        async with queue_at(place, word(), store=None) as queue:
-            got, gate = Got(), Gate()
+    async with open_place() as place, queue_at(place, word(), store=None) as queue:
+        got, gate = Got(), Gate()
 
-            @queue.handler("fails")
-            async def fails(task: QueueTask[Any]) -> None:
-                got.add(task.retry_count)
-                if task.retry_count == 0:
-                    raise ValueError
+        @queue.handler("fails")
+        async def fails(task: QueueTask[Any]) -> None:
+            got.add(task.retry_count)
+            if task.retry_count == 0:
+                raise ValueError
 
-            queue.register_handler("waits", gate)
-            await queue.start(concurrency=2)
-            await queue.submit("fails")
-            await got.wait(2)
-            handle = await queue.submit("waits", "x")
-            await gate.got.wait(1)
-            assert (await handle.status()).state == "running"
-            for what in (handle.result(1), handle.cancel(), queue.submit("t", idempotency_key="k")):
-                with pytest.raises(ConfigError, match=rf"{queue.name}: .* it has no store; give it one"):
-                    await what
-            gate.open.set()
+        queue.register_handler("waits", gate)
+        await queue.start(concurrency=2)
+        await queue.submit("fails")
+        await got.wait(2)
+        handle = await queue.submit("waits", "x")
+        await gate.got.wait(1)
+        assert (await handle.status()).state == "running"
+        for what in (handle.result(1), handle.cancel(), queue.submit("t", idempotency_key="k")):
+            with pytest.raises(ConfigError, match=rf"{queue.name}: .* it has no store; give it one"):
+                await what
+        gate.open.set()
 
 
 async def test_another_exchange_and_a_declared_queue(open_place: OpenPlace):
