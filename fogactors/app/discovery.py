@@ -87,7 +87,11 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
         raise BusUnavailable(_not_running(link, service))
     if instance.project:  # Instances of earlier versions have no project and no links.
         if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
-            _log.warning("using the `fogactors up` instance started in another directory: %s", instance.project)
+            _log.warning(
+                "using the `fogactors up` instance started in another directory: %s; "
+                "to use a different broker, run `fogactors up --data DIR` here or set FOGACTORS_URL",
+                instance.project,
+            )
         _link_service(service, _target(link), instance)
     return instance
 
@@ -106,7 +110,7 @@ def _not_running(link: Path, service: str = "") -> str:
     subject, command = (f"service {service}", f"forget {service}") if service else ("this project", "forget")
     return (
         f"{subject} uses `fogactors up`, which is not running (data directory: {_target(link).parent}); "
-        f"start it{where}, or run `fogactors {command}` to stop using it"
+        f"start it{where}, or run `fogactors {command}` in the project to stop using it"
     )
 
 

@@ -17,7 +17,7 @@ from fogactors.messaging.embedded import embedded_store
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
-NO_STORE: Final = "it has no store; give it one: store='redis://...'"
+NO_STORE: Final = "it has no store; give it one: store='redis://...', or the URL of `fogactors up`"
 
 
 @overload

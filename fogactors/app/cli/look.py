@@ -66,6 +66,8 @@ def check(
             print_line(f"{finding.level}: {finding.key}: {finding.text}")
         if not findings:
             print_line(f"ok: {len(rows)} settings, no conflicts")
+            for each in services or ():
+                print_line(f"ok: all tasks, handlers, calls and schedules of {each} can run")
     raise typer.Exit(EXIT_CONFIG if failed else 0)
 
 

@@ -127,9 +127,9 @@ def up(
         Path | None,
         typer.Option("--data", metavar="DIR", help="The data directory; by default the one this project last used."),
     ] = None,
-    memory: Annotated[bool, typer.Option("--memory", help="Keep them in memory; they are lost at the end.")] = False,
+    memory: Annotated[bool, typer.Option("--memory", help="Keep all data in memory; it is lost on exit.")] = False,
     sync: Annotated[
-        Sync, typer.Option("--sync", help="With `full` they survive a power cut, with `normal` a crash.")
+        Sync, typer.Option("--sync", help="Data survives a power cut with `full`, and a crash with `normal`.")
     ] = "full",
     listen: Annotated[
         str | None,
