@@ -242,6 +242,7 @@ class Beat(Struct, kw_only=True, omit_defaults=True):
         tier: the tiers that it serves, separated by commas. This and the rest: only for processes that run tasks.
         cpu, memory_mb: what its tasks may use.
         cpu_used, memory_used_mb: what the `running` tasks have reserved.
+        unknown: names of tasks that wait for another worker, because this one does not know their name or signature.
     """
 
     schema: str = _schema("beat/1")
@@ -256,6 +257,7 @@ class Beat(Struct, kw_only=True, omit_defaults=True):
     cpu_used: Number | None = None
     memory_used_mb: Count | None = None
     running: Count | None = None
+    unknown: tuple[Text, ...] = ()
 
 
 ClusterFact = Literal[

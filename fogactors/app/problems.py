@@ -144,6 +144,18 @@ def no_worker(facts: Facts) -> Iterator[Problem]:
         )
 
 
+def no_matching_worker(facts: Facts) -> Iterator[Problem]:
+    if beats := [beat for beat in facts.processes or () if beat.unknown]:
+        names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
+        nodes = ", ".join(sorted({beat.node for beat in beats}))
+        yield Problem(
+            f"tasks are waiting for a matching worker: {names}",
+            f"Workers on {nodes} do not know their name or signature, which is normal during a deploy. "
+            "The tasks are dead-lettered after [tasks] unknown_for_s.",
+            "finish the deploy, or search the workers' logs for TaskUnknown",
+        )
+
+
 def queue_paused(facts: Facts) -> Iterator[Problem]:
     for queue in _of_applications(facts):
         if queue.is_paused and queue.ready:
@@ -231,6 +243,7 @@ RULES: Final[tuple[Callable[[Facts], Iterator[Problem]], ...]] = (
     store_nearly_full,
     no_topology,
     no_worker,
+    no_matching_worker,
     queue_paused,
     queue_full,
     results_pending,

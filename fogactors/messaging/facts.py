@@ -56,7 +56,7 @@ class EventRetried(EventFact, frozen=True, kw_only=True):
 class EventUnknown(EventFact, frozen=True, kw_only=True):
     """The event's data does not match this handler, so it waits up to `for_s` seconds for another one in the group.
 
-    Emitted once for each event.
+    Emitted at most once a minute for each subscription.
     """
 
     mismatch: str

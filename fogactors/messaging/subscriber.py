@@ -53,6 +53,8 @@ SUSPECT: Final = 2
 """After so many deliveries without an end an event is handled alone: it may have crashed its process."""
 CRASH_LIMIT: Final = 10
 """After so many it is given up. A lost connection counts as well; the broker would discard the event after 20."""
+MISMATCH_REPORT_S: Final = 60.0
+"""The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
 DRAIN_S: Final = 10.0
 """How long handlers may run on when the subscription stops."""
 REFUSED_S: Final = 5.0
@@ -173,6 +175,7 @@ class Subscriber(ConcurrentConsumer):
         self._slots = anyio.Semaphore(plan.concurrency)
         self._alone = anyio.Lock()
         self._has_given_up = False
+        self._next_mismatch_report = -math.inf
         self._in_progress: dict[str, anyio.Event] = {}
 
     async def on_start(self) -> None:
@@ -321,7 +324,8 @@ class Subscriber(ConcurrentConsumer):
         if not self._plan.queue or wire.unknown_s >= for_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
             return await self._give_up(delivery, wire, "bad_arguments", error_info(error))
-        if not wire.unknown_s:
+        if (now := self.ctx.now()) >= self._next_mismatch_report:
+            self._next_mismatch_report = now + MISMATCH_REPORT_S
             about = self._about(wire.event_id, wire.event_type, wire)
             self.ctx.emit(EventUnknown(**about, mismatch=mismatch, for_s=for_s))
         step = step_for(min(for_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)

@@ -137,6 +137,7 @@ class _Heartbeat:
             beat.cpu_used = round(beat.cpu - sum(load.free.cpu for load in loads), 3)
             beat.memory_used_mb = beat.memory_mb - int(sum(load.free.memory_mb for load in loads))
             beat.running = sum(load.running for load in loads)
+            beat.unknown = tuple(sorted({name for load in loads for name in load.unknown}))
         error = ""
         try:
             self._writer.read_clock()

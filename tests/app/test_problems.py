@@ -117,6 +117,12 @@ def test_a_paused_executor_helps_nobody():
     assert len(with_queue("work.shop", 3, 0, executor("worker-shop", "light,medium,heavy"))) == 1
 
 
+def test_tasks_without_a_matching_worker_are_reported():
+    beat = replace(executor("worker-shop", "light"), unknown=("shop.mail",))
+    [line] = told(processes=(beat, beat))
+    assert line.startswith("tasks are waiting for a matching worker: shop.mail > ")
+
+
 def test_feeds_need_no_consumer():
     assert with_queue("results.success", 50_000, max_length=50_000, drops_oldest=True) == []
 

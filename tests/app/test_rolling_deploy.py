@@ -75,6 +75,14 @@ async def test_log_and_status_state_the_mismatch():
         assert "unknown argument `language`" in str(*system.recorder.of(TaskUnknown))
 
 
+async def test_waiting_task_expires_at_its_deadline():
+    shop = Service("shop")
+    mail, _ = deploy(shop, added), deploy(shop, original)
+    async with shop.testing(unknown_for_s=HOUR) as system:
+        await (await mail.options(deadline_s=60).submit(1, "de")).outcome(30)
+        assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["expired"]
+
+
 async def test_dead_letter_states_the_mismatch():
     shop = Service("shop")
     mail, _ = deploy(shop, added), deploy(shop, original)
@@ -176,6 +184,17 @@ async def test_unmatched_event_waits_only_in_a_group(group, prefix):
     (letter,) = recorder.of(EventDeadLettered)
     assert letter.error.startswith(f"WireError: {prefix}event user.joined")
     assert letter.error.endswith("Expected `int`, got `str`")
+
+
+async def test_backlog_of_unmatched_events_logs_one_warning():
+    async with fog(skip_delays=False) as system:
+        bus, recorder = recorded_bus(system)
+        async with bus:
+            await bus.subscribe("user.joined", lambda _: None, group="mail", data_type=int)
+            for user in ("ann", "bob", "eve"):
+                await bus.publish("user.joined", user)
+            await eventually(lambda: system.ready("retry.1") == 3, "delayed")
+    assert len(recorder.of(EventUnknown)) == 1
 
 
 async def greet(user: int, language: str = "en") -> str:

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import anyio
 import pytest
+from msgspec import Raw
 
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import CoordUnavailable
@@ -143,6 +144,19 @@ async def test_the_first_heartbeat_with_a_capacity_is_sent_at_once():
     async with fog(interval_s=60.0, ttl_s=180.0) as (_, watched):
         await eventually(lambda: any(beat.tier for beat in watched.beats), "a beat with a tier")
         assert len(watched.beats) <= 2
+
+
+async def test_heartbeat_names_unknown_tasks_while_they_wait():
+    roles, config = ("heartbeat", "tier-executor"), HeartbeatConfig(interval_s=0.05)
+    async with any_fog(roles=roles, heartbeat=config, unknown_for_s=3600, skip_delays=False) as system:
+
+        def reported():
+            return [beat.unknown for beat in system.store.beats()]
+
+        handle = await system.submitter.submit_raw("new", Raw(b"{}"))
+        await eventually(lambda: reported() == [("new",)], "a beat with the name")
+        await handle.cancel()
+        await eventually(lambda: reported() == [()], "a beat without it")
 
 
 async def test_a_node_without_executors_reports_no_capacity():

@@ -289,7 +289,10 @@ class TierExecutor(Actor[Any]):
         return None
 
     def _load(self) -> Load:
-        return self._queue.load(helping=self._intake.helping, unrecorded=self._settler.store.unrecorded)
+        unknown = self._unknown.delayed_names(self.ctx.now())
+        return self._queue.load(
+            helping=self._intake.helping, unrecorded=self._settler.store.unrecorded, unknown=unknown
+        )
 
     async def _begin(self) -> None:
         await self._settler.store.read_clock()
@@ -541,6 +544,9 @@ class TierExecutor(Actor[Any]):
     async def _offer_to_others(self, held: Held) -> None:
         """Republish a task that another executor may know, until it has waited too long. Raises `BusError`."""
         at, for_s = self._config.now(), self._config.unknown_for_s
+        if expired := too_late(held.task, at, self._coord.clock):
+            await self._settler.gave_up(held, expired)
+            return
         rest_s = for_s - held.task.unknown_s
         if rest_s <= 0:  # For an unknown name, admission has checked this already.
             error = TaskArgumentError(unmatched(held.mismatch, held.task.unknown_s))

@@ -47,6 +47,8 @@ GROWTH_BYTES: Final = 1024
 
 REMEMBERED: Final = 10_000
 """Unknown names and tasks that one executor remembers. The limit is needed because they come from outside."""
+REPORTED_NAMES: Final = 5
+"""Unknown names that one executor includes in its heartbeat."""
 
 
 @define(name="unknown", registry=Registry())
@@ -262,6 +264,10 @@ class UnknownTasks:
             note=f"it does not know this task{why}, which is offered to all executors again after {delay_s} s",
         )
         self._delayed[held.task.id] = (now + delay_s, where)
+
+    def delayed_names(self, now: float) -> tuple[str, ...]:
+        """Return up to `REPORTED_NAMES` names of the tasks that are still in a delay queue."""
+        return tuple(sorted({where.name for until, where in self._delayed.values() if until > now})[:REPORTED_NAMES])
 
     def where(self, task_id: str, now: float) -> TaskWhere | None:
         """Return the state of a task while it is in the delay queue, otherwise `None`."""

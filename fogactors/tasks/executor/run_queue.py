@@ -33,6 +33,7 @@ class Load:
         helping: whether it also takes tasks of smaller tiers.
         unrecorded: results that went to `results.pending` since its start, because the store was unavailable.
         limited: those of the waiting tasks that wait for a permit, and not for room.
+        unknown: the names of the tasks that it has delayed because it does not know their name or signature.
     """
 
     tier: str
@@ -43,6 +44,7 @@ class Load:
     helping: bool
     unrecorded: int = 0
     limited: Count = 0
+    unknown: tuple[str, ...] = ()
 
 
 class RunQueue:
@@ -99,10 +101,9 @@ class RunQueue:
         """The number of tasks that wait for a permit."""
         return len(self._limited)
 
-    def load(self, *, helping: bool, unrecorded: int) -> Load:
-        return Load(
-            self._own, self._size, self.free, len(self._running), self.waiting, helping, unrecorded, self.limited
-        )
+    def load(self, *, helping: bool, unrecorded: int, unknown: tuple[str, ...] = ()) -> Load:
+        running = len(self._running)
+        return Load(self._own, self._size, self.free, running, self.waiting, helping, unrecorded, self.limited, unknown)
 
     def where(self, task_id: str, worker: str, at: datetime, now: float) -> TaskWhere | None:
         """Return the state of a task, or `None` if it is not here.
