@@ -49,6 +49,7 @@ from fogactors.wire.codec import encode
 from fogactors.wire.topology import REPLIES, RPC
 from tests.integration.fog import Services
 from tests.panics import PanicException
+from tests.tasks.crash_points import run_virtual
 
 from .conftest import OpenPlace, Place, memory_place
 from .support import DEADLINE_S, eventually
@@ -443,17 +444,25 @@ async def test_a_request_is_not_run_after_its_caller_gave_up(open_place: OpenPla
 
 
 async def test_calls_with_a_short_timeout_are_delivered_once():
-    async with RPCClient("memory://short") as client, RPCServer("memory://short", "echo") as server:
-        server.register_handler(lambda request: request)
-        await server.start()
-        await client.call(server.service, 0)
-        stats = server.session.bus.stats
-        before = stats.delivered
-        for number in range(8):
-            with suppress(CallTimeout):  # on a machine that is very busy
-                await client.call(server.service, number, timeout=0.1)
-            await anyio.sleep(0.04)
-        assert stats.delivered - before <= 8
+    """Use virtual time, because a server requeues such requests on purpose after its process was paused."""
+
+    async def echo(request: int) -> int:
+        return request
+
+    async def scenario() -> None:
+        async with RPCClient("memory://short") as client, RPCServer("memory://short", "echo") as server:
+            server.register_handler(echo)
+            await server.start()
+            await client.call(server.service, 0)
+            stats = server.session.bus.stats
+            before = stats.delivered
+            for number in range(8):
+                with suppress(CallTimeout):  # The broker still expires requests in real time.
+                    await client.call(server.service, number, timeout=0.1)
+                await anyio.sleep(0.04)
+            assert stats.delivered - before <= 8
+
+    await anyio.to_thread.run_sync(run_virtual, scenario())
 
 
 @pytest.mark.services
