@@ -359,7 +359,7 @@ class TaskDef(Generic[P, R]):
             self.decode_args(raw)
         except TaskArgumentError as error:
             return str(error) if is_json(raw, self._args_shape) else None
-        except Exception:  # A user's validator failed. The attempt reports that with its traceback, and may retry.
+        except BaseException:  # A user's validator failed or exited. The attempt reports that with its traceback.
             return None
         return None
 

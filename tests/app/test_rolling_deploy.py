@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import sys
+from dataclasses import dataclass
 
 import pytest
 from msgspec import Raw
@@ -101,6 +102,23 @@ async def test_malformed_arguments_do_not_wait(options):
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
         with pytest.raises(TaskFailed, match="Expected `object`, got `array`"):
             await (await system.submitter.submit_raw("mail", Raw(b"[1]"))).result(30)
+
+
+@dataclass
+class Exits:
+    def __post_init__(self):
+        sys.exit(3)
+
+
+async def test_exit_in_a_validator_fails_only_its_task():
+    shop = Service("shop")
+
+    @shop.task(name="mail")
+    async def mail(user: Exits) -> None: ...
+
+    async with shop.testing() as system:
+        with pytest.raises(TaskFailed, match="SystemExit"):
+            await (await system.submitter.submit_raw("mail", Raw(b'{"user":{}}'))).result(30)
 
 
 async def test_argument_error_inside_a_task_does_not_wait():

@@ -102,6 +102,15 @@ def error_of(outcome: TryAgain | GaveUp | Crashed | NotRun | Mismatch) -> ErrorI
             return outcome.error
 
 
+def _bind(definition: TaskDef[..., Any], task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    try:
+        return definition.bind(task)
+    except Exception:
+        raise
+    except BaseException as error:  # An exit or a panic in a user's validator must not stop the executor.
+        raise _Raised(error) from error
+
+
 class Attempt:
     """The attempts of one executor.
 
@@ -154,7 +163,7 @@ class Attempt:
         try:
             if definition.mode == "process":
                 return await self._in_process(task, definition, limit_s, memory_mb)
-            args, kwargs = definition.bind(task)
+            args, kwargs = _bind(definition, task)
             join(task.correlation_id or task.id, task.id)
             if definition.mode == "thread":
                 returned = await self._in_thread(job, definition.fn, args, kwargs, limit_s, on_abandoned)
