@@ -287,6 +287,11 @@ async def test_printed_link_signs_in_despite_failed_logins_of_others(link):
         assert (await visitor.get(link)).url.raw_path == b"/"
 
 
+async def test_embedded_requests_cannot_attempt_a_login(link):
+    async with Visitor(link.partition("/?")[0]) as visitor:
+        assert (await visitor.get(link, headers={"sec-fetch-dest": "image"})).url.path == "/login"
+
+
 async def test_browser_stays_signed_in_to_two_consoles(link, operator):
     assert (await operator.get(link)).url.path == "/"
     assert (await operator.get("/tasks")).url.path == "/tasks"

@@ -138,8 +138,10 @@ class Access:
     def _sign_in_by_link(self, request: Request) -> Response:
         """Exchange the token for a cookie. The redirect removes even an invalid token from the address bar."""
         response = RedirectResponse(f"{self.prefix}/", 303)
-        with suppress(HTTPException):  # The redirect then leads to the login page.
-            self.sign_in(request, response, "", request.query_params["token"])
+        # Images or scripts on another site must not use up the operator's login attempts.
+        if request.headers.get("sec-fetch-dest", "document") == "document":
+            with suppress(HTTPException):  # The redirect then leads to the login page.
+                self.sign_in(request, response, "", request.query_params["token"])
         return response
 
     def _is_same_origin(self, request: Request) -> bool:
