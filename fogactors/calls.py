@@ -14,7 +14,7 @@ import sys
 import typing
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import PurePath
 from types import SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, Union, cast
@@ -123,7 +123,7 @@ def _to_wire(value: Any) -> Any:
 def _from_wire(kind: type[Any], value: Any) -> Any:
     if _is_model(kind):
         try:
-            return cast("Any", kind).model_validate_json(_encode(value))
+            return cast("Any", kind).model_validate_json(_encode(value), **_validation_options(kind))
         except ValueError as error:  # its own text has many lines
             problems: list[dict[str, Any]] = cast("Any", error).errors()
             text = "; ".join(
@@ -133,6 +133,12 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
     if not isinstance(value, str):
         raise ValueError(f"Expected `{kind.__name__}`, got `{type(value).__name__}`")
     return kind(value)
+
+
+@lru_cache(maxsize=1024)
+def _validation_options(model: Any) -> dict[str, bool]:
+    """Accept field names as well as aliases, because models are encoded by name. This requires pydantic 2.11."""
+    return {"by_name": True} if "by_name" in inspect.signature(model.model_validate_json).parameters else {}
 
 
 def _is_model(kind: type[Any]) -> bool:

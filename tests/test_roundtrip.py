@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from msgspec import Meta, Raw, Struct
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, Field, SecretStr
 
 from fogactors import Context, Service
 from fogactors.errors import RemoteError, ScheduleError, TaskArgumentError, TaskFailed, TaskResultError, WireError
@@ -66,6 +66,14 @@ def task_taking(hint):
 
     take.__annotations__ = {"value": hint}
     return Service("shop").task(take)
+
+
+class Customer(BaseModel):
+    first_name: str = Field(alias="firstName")
+
+
+def test_model_with_aliases_is_accepted():
+    task_taking(Customer).call(Customer(firstName="Ann"))
 
 
 @pytest.mark.parametrize(
