@@ -30,7 +30,6 @@ class _Handlers:
     """The signal handlers of one process. A forked child makes its own, because the blocking calls are its parent's."""
 
     def __init__(self) -> None:
-        self.pid = os.getpid()
         self.stops: dict[object, Stop] = {}
         self._before: dict[int, Any] = {}
         self._in_main = 0
@@ -48,16 +47,15 @@ class _Handlers:
     def remove(self) -> None:
         self._in_main -= 1
         if self._in_main == 0:
-            while self._before:
-                number, before = self._before.popitem()
-                if signal.getsignal(number) == self._on_signal:  # else the program has replaced it
-                    signal.signal(number, before)
+            self.restore()
+
+    def restore(self) -> None:
+        for number, before in self._before.items():
+            if signal.getsignal(number) == self._on_signal:  # else the program has replaced it
+                signal.signal(number, before)
+        self._before.clear()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() != self.pid:
-            signal.signal(number, self._before.get(number, signal.SIG_DFL))
-            signal.raise_signal(number)
-            return
         now = time.monotonic()
         if self._signalled is None:
             self._signalled = now
@@ -71,6 +69,20 @@ class _Handlers:
 _handlers = _Handlers()
 
 
+def _reset_in_child() -> None:
+    """Restore the original handlers after a fork.
+
+    Forwarding signals is not enough: Python delays a handler if the signal arrives just before a blocking system call.
+    """
+    global _handlers
+    _handlers.restore()
+    _handlers = _Handlers()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork.
+    os.register_at_fork(after_in_child=_reset_in_child)
+
+
 @contextmanager
 def stopped_by_signals(stop: Stop) -> Generator[None]:
     """Call `stop` with the reason on the first SIGINT or SIGTERM; a second one ends the process with 130 or 143.
@@ -80,9 +92,6 @@ def stopped_by_signals(stop: Stop) -> Generator[None]:
     Args:
         stop: runs in a signal handler, so it must neither block nor take a lock.
     """
-    global _handlers
-    if _handlers.pid != os.getpid():
-        _handlers = _Handlers()
     handlers, key = _handlers, object()
     in_main = threading.current_thread() is threading.main_thread()
     handlers.stops[key] = stop

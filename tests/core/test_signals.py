@@ -1,6 +1,9 @@
 """Stop blocking calls by signals. `tests/messaging/test_signals.py` tests whole programs."""
 
+import os
 import signal
+
+import pytest
 
 from fogactors.core.signals import stopped_by_signals
 
@@ -15,3 +18,11 @@ def test_signal_handlers_stay_until_the_last_wait_ends():
     second.__exit__(None, None, None)
     assert stopped == ["SIGTERM; again to stop at once"]
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_forked_child_gets_the_original_signal_handlers():
+    with stopped_by_signals(lambda reason: None):
+        if (child := os.fork()) == 0:
+            os._exit(0 if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL else 1)
+    assert os.waitpid(child, 0) == (child, 0)
