@@ -67,10 +67,11 @@ CREATE TABLE totals (
 
 # Records of several processes arrive in any order. The newest generation wins, in it an end, then the latest record.
 _PUT_TASK: Final = """
-INSERT INTO tasks VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, ?17, ?18)
+INSERT INTO tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 ON CONFLICT DO UPDATE SET (position, generation, rank, at, state, attempt, worker, due, started, error, args, value)
-    = (?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16, ?17, ?18)
-WHERE (?8, ?9, ?10) >= (generation, rank, at)
+    = (excluded.position, excluded.generation, excluded.rank, excluded.at, excluded.state, excluded.attempt,
+       excluded.worker, excluded.due, excluded.started, excluded.error, excluded.args, excluded.value)
+WHERE (excluded.generation, excluded.rank, excluded.at) >= (generation, rank, at)
 """
 _OR_ADD: Final = """
 ON CONFLICT DO UPDATE SET count = count + excluded.count, runs = runs + excluded.runs,
@@ -79,9 +80,9 @@ ON CONFLICT DO UPDATE SET count = count + excluded.count, runs = runs + excluded
 """
 _COUNT: Final = f"""
 INSERT INTO totals
-SELECT CAST(at / ?2 AS INTEGER) * ?2, name, substr(worker, instr(worker, '/') + 1), state, count(*), count(started),
-    total(wait_s), ifnull(max(wait_s), 0), total(at - started), ifnull(max(at - started), 0)
-FROM attempts WHERE position > ?1 AND state NOT IN ('running', 'handed_back') AND id NOT GLOB '*{FLOW}'
+SELECT CAST(at / :step AS INTEGER) * :step, name, substr(worker, instr(worker, '/') + 1), state, count(*),
+    count(started), total(wait_s), ifnull(max(wait_s), 0), total(at - started), ifnull(max(at - started), 0)
+FROM attempts WHERE position > :after AND state NOT IN ('running', 'handed_back') AND id NOT GLOB '*{FLOW}'
 GROUP BY 1, 2, 3, 4
 {_OR_ADD}
 """
@@ -218,7 +219,7 @@ class Index:
         self._db.executemany(_PUT_TASK, [self._task_row(*each) for each in records])
         attempts = [_attempt_row(position, each) for position, each in records if each.state != "queued"]
         self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
-        run(_COUNT, (self.position, BUCKET_S))
+        run(_COUNT, {"after": self.position, "step": BUCKET_S})
         run("DELETE FROM tasks WHERE at <= ? AND position < ?", (first / 1e6, first))
         run("DELETE FROM attempts WHERE position < ?", (first,))
         run("DELETE FROM totals WHERE at < ?", (now - TOTALS_S,))
@@ -292,8 +293,8 @@ class Index:
 
     async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
         """Return counts, waits and run times, for each `key` of `by` and each `time` of `step_s` seconds."""
-        query = f"SELECT {by} AS key, at / ?1 * ?1 AS time, {_SUMS} FROM totals WHERE at >= ?2 GROUP BY key, time"
-        return await self._rows(query, step_s, since)
+        query = f"SELECT {by} AS key, at / ? * ? AS time, {_SUMS} FROM totals WHERE at >= ? GROUP BY key, time"
+        return await self._rows(query, step_s, step_s, since)
 
 
 def _attempt_row(position: int, it: Record) -> tuple[Any, ...]:
