@@ -201,8 +201,9 @@ def backup(
 ) -> None:
     """Copy the data of `fogactors up`, also while it runs."""
     size = copy(data, target)
-    with suppress(FileNotFoundError):
-        shutil.copy(data / INSTANCE_FILE, target)  # A restored instance keeps its URL.
+    if (data / INSTANCE_FILE).exists():  # A restored instance keeps its URL.
+        (target / INSTANCE_FILE).touch(mode=0o600)
+        shutil.copyfile(data / INSTANCE_FILE, target / INSTANCE_FILE)
     if json:
         print_json({"target": str(target), "bytes": size})
     else:
