@@ -35,17 +35,17 @@ from typing import Any
 import aio_pika
 import anyio
 
-from fogactors.app.boot import GC_AFTER
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.coord import Coord, MemoryCoord, MemoryStore
-from fogactors.coord.redis import RedisCoord
 from fogactors.core import ActorSystem, ChildSpec
 from fogactors.messages import PRIORITIES, Task
-from fogactors.tasks.client import Submitter
+from fogactors.runtime.boot import GC_AFTER
+from fogactors.store import Coord, MemoryCoord, MemoryStore
+from fogactors.store.client import RedisCoord
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 from fogactors.tasks.tiers import Tier, Tiers

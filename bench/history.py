@@ -16,7 +16,7 @@ from statistics import median, quantiles
 import anyio
 from bus import NOOP, QUEUE, drain_executor, fill, rivals_at
 
-from fogactors.app.boot import GC_AFTER
+from fogactors.runtime.boot import GC_AFTER
 
 TASKS = 30_000
 

@@ -29,9 +29,9 @@ from dataclasses import dataclass
 import aio_pika
 import anyio
 
-from fogactors.app.boot import GC_AFTER
 from fogactors.messaging import RPCClient, RPCServer
 from fogactors.messaging.rpc_server import service_queue
+from fogactors.runtime.boot import GC_AFTER
 from fogactors.wire.topology import REPLIES, RPC, Exchange, Topology
 
 CONCURRENCY = 100

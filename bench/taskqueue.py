@@ -32,8 +32,8 @@ import aio_pika
 import anyio
 
 from fogactors import QueueTask, TaskQueue
-from fogactors.app.boot import GC_AFTER
 from fogactors.bus.amqp import AmqpBus
+from fogactors.runtime.boot import GC_AFTER
 from fogactors.wire import fog_topology
 from fogactors.wire.work import work_topology
 

@@ -10,7 +10,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from fogactors.app.service import Service
     from fogactors.core import Actor, ActorSystem, ChildSpec, Ref, Stop, SupervisorSpec
     from fogactors.errors import FogError
     from fogactors.messaging.event import Event
@@ -18,17 +17,18 @@ if TYPE_CHECKING:
     from fogactors.messaging.rpc_client import RPCClient
     from fogactors.messaging.rpc_server import RPCServer
     from fogactors.messaging.taskqueue import QueueTask, TaskQueue
-    from fogactors.tasks.client import Submitter
+    from fogactors.service.service import Service
+    from fogactors.tasks.client.handle import Handle
+    from fogactors.tasks.client.submitter import Submitter
+    from fogactors.tasks.client.tracker import Cancellation, Whereabouts
     from fogactors.tasks.context import Context
     from fogactors.tasks.flows.define import Flow, chain, gather
     from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.tasks.flows.results import Outcome, Results
-    from fogactors.tasks.handle import Handle
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
     from fogactors.tasks.task import task
     from fogactors.tasks.tracing import traced, traceparent
-    from fogactors.tasks.tracker import Cancellation, Whereabouts
 
 __all__ = [
     # actors
@@ -76,7 +76,7 @@ __all__ = [
 _HOME = {
     "Actor": "core",
     "ActorSystem": "core",
-    "Cancellation": "tasks.tracker",
+    "Cancellation": "tasks.client.tracker",
     "ChildSpec": "core",
     "Context": "tasks.context",
     "Event": "messaging.event",
@@ -84,7 +84,7 @@ _HOME = {
     "Flow": "tasks.flows.define",
     "FlowHandle": "tasks.flows.handle",
     "FogError": "errors",
-    "Handle": "tasks.handle",
+    "Handle": "tasks.client.handle",
     "Outcome": "tasks.flows.results",
     "PermanentError": "tasks.retry",
     "QueueTask": "messaging.taskqueue",
@@ -95,13 +95,13 @@ _HOME = {
     "Retry": "tasks.retry",
     "RetryPolicy": "tasks.retry",
     "RetryableError": "tasks.retry",
-    "Service": "app.service",
+    "Service": "service.service",
     "Skip": "tasks.retry",
     "Stop": "core",
-    "Submitter": "tasks.client",
+    "Submitter": "tasks.client.submitter",
     "SupervisorSpec": "core",
     "TaskQueue": "messaging.taskqueue",
-    "Whereabouts": "tasks.tracker",
+    "Whereabouts": "tasks.client.tracker",
     "chain": "tasks.flows.define",
     "gather": "tasks.flows.define",
     "task": "tasks.task",

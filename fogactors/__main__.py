@@ -10,12 +10,12 @@ __all__ = ["main"]
 def main() -> None:
     """The entry point. A probe is asked past everything that it does not need."""
     if sys.argv[1:2] == ["probe"]:
-        from fogactors.app import probe
+        from fogactors.ops import probe
 
         code = probe.main(sys.argv[2:])
         if code is not None:
             sys.exit(code)
-    from fogactors.app import cli
+    from fogactors import cli
 
     cli.main()
 

@@ -275,7 +275,7 @@ _CODES: Final[tuple[tuple[type[BaseException], int], ...]] = (
 
 def exit_code(error: BaseException) -> int:
     """By the error, or by what caused it: a child that did not come up is as bad as its reason. The codes' meanings are
-    in `fogactors.app.boot`; 1 is any other error."""
+    in `fogactors.runtime.boot`; 1 is any other error."""
     seen = [link for leaf in leaves(error) for link in _chain(leaf)]
     return next((code for kind, code in _CODES if any(isinstance(each, kind) for each in seen)), 1)
 

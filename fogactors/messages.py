@@ -88,7 +88,7 @@ class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
 
 class Task(Struct, kw_only=True, omit_defaults=True):
-    """Work to do. `id` is `<submitter>-<n>` (see `fogactors.tasks.client`) or whatever a foreign client chose.
+    """Work to do. `id` is `<submitter>-<n>` (see `fogactors.tasks.client.submitter`) or whatever a foreign client chose.
 
     `attempt` counts the runs that ended in a failure or are running (first run: 1); `hops` counts republishes;
     `generation` counts replays from the dead letters; `crashes` counts the workers that died of this attempt, up to its

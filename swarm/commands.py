@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 import typer
 
-from fogactors.app.cli.common import Json, print_json, print_line
+from fogactors.cli.common import Json, print_json, print_line
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.text import printable

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 import yaml
 
-from fogactors.app.settings import load
+from fogactors.config.settings import load
 from tests.integration import test_django, test_foreign
 
 ROOT = Path(__file__).parent.parent

@@ -11,10 +11,10 @@ import anyio
 import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
-from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.coord.limits import Permit
 from fogactors.errors import BusError, ConfigError
 from fogactors.journal import NAME, Journal, copy
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from tests.bus.support import Inbox
 from tests.integration.fog import until

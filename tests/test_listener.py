@@ -12,11 +12,11 @@ import pytest
 
 from fogactors import listener
 from fogactors.bus import MemoryBroker
-from fogactors.bus.server import serve
+from fogactors.bus.embedded.server import serve
 from fogactors.observe.metrics import serve_metrics
 from fogactors.observe.probe import ProbeServer
 from fogactors.roles.health import Health
-from fogactors.roles.reports import Reports
+from fogactors.roles.metrics.reports import Reports
 from fogactors.testing.kit import eventually
 
 LIMIT = 4

@@ -9,10 +9,10 @@ from uuid import uuid4
 import pytest
 import yaml
 
-from fogactors.coord.base import CLUSTER_MASTER, CLUSTER_MEMBERS
-from fogactors.coord.redis import _broker_key
+from fogactors import blocking
 from fogactors.errors import ConfigError
-from fogactors.messaging import blocking
+from fogactors.store.client import _broker_key
+from fogactors.store.types import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.wire.topology import fog_topology
 from swarm.env import LOGINS, PASSWORDS
 from swarm.labels import PLACES

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.messaging.facts import RequestFailed, log_event
+from fogactors.messaging.log_events import RequestFailed, log_event
 from fogactors.text import printable, printable_json
 
 HOSTILE = ["\x1b[2J", "a\nb", "\x9b31m", "\u202eevil", "\x7f", "\u2028"]

@@ -32,7 +32,7 @@ for module in pkgutil.walk_packages(fogactors.__path__, "fogactors."):
         importlib.import_module(module.name)
 
 from fogactors import EventBus, task
-from fogactors.messaging import blocking
+from fogactors import blocking
 from fogactors.testing import fog
 
 

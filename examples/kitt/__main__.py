@@ -17,9 +17,9 @@ import anyio
 
 from examples.kitt import audit, fabrication, names, notification, research
 from fogactors import Event, EventBus, RPCClient, TaskQueue
-from fogactors.app.settings import Settings
-from fogactors.app.topology import apply_topology
+from fogactors.config.settings import Settings
 from fogactors.errors import NoSuchService
+from fogactors.ops.topology import apply_topology
 
 Running = Callable[[str, str], AbstractAsyncContextManager[None]]
 SERVICES: dict[str, Running] = {

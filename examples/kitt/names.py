@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from fogactors.app.settings import Settings, load
+from fogactors.config.settings import Settings, load
 
 EVENTS = "kitty.events"
 TASKS = "kitty.tasks"

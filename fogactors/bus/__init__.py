@@ -13,7 +13,7 @@ from fogactors.bus.base import (
     QueueInfo,
 )
 from fogactors.bus.embedded import Faults, MemoryBroker, QueueDepth
-from fogactors.bus.memory import MemoryBus
+from fogactors.bus.embedded.client import MemoryBus
 
 __all__ = [
     "MAX_BODY",

@@ -3,14 +3,20 @@
 from fogactors.messaging.embedded import embedded_broker
 from fogactors.messaging.event import Event
 from fogactors.messaging.events import EVENT_RETRY, EventBus, Subscription
-from fogactors.messaging.facts import EventDeadLettered, EventGroupFull, EventRetried, RequestDropped, RequestFailed
+from fogactors.messaging.log_events import (
+    EventDeadLettered,
+    EventGroupFull,
+    EventRetried,
+    RequestDropped,
+    RequestFailed,
+)
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.messaging.subscriber import EventStats
 from fogactors.messaging.taskqueue import TASK_RETRY, QueueTask, TaskQueue
-from fogactors.tasks.conversation import correlated, correlation_id
-from fogactors.tasks.handle import Handle
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.correlation import correlated, correlation_id
 from fogactors.tasks.retry import PermanentError, RetryableError
 
 __all__ = [

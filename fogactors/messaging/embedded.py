@@ -13,8 +13,8 @@ from typing import TypeVar
 from anyio.lowlevel import RunVar
 
 from fogactors.bus.embedded import MemoryBroker
-from fogactors.coord.memory import MemoryStore
 from fogactors.core.owner import OwnedTaskGroup
+from fogactors.store.memory import MemoryStore
 from fogactors.wire.topology import Topology, fog_topology
 from fogactors.wire.url import MEMORY
 

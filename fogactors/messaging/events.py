@@ -34,8 +34,8 @@ from fogactors.messaging.seen import Seen
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.stores import close_store, make_store
 from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, child
-from fogactors.tasks.conversation import causation_id
-from fogactors.tasks.conversation import correlation_id as current_correlation
+from fogactors.tasks.correlation import causation_id
+from fogactors.tasks.correlation import correlation_id as current_correlation
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import sending

@@ -16,8 +16,8 @@ from typing import Final, TypeVar
 
 import anyio
 
-from fogactors.coord.base import Coord
 from fogactors.errors import CoordError
+from fogactors.store.types import Coord
 
 MOST: Final = 100_000
 """Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""

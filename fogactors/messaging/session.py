@@ -23,8 +23,8 @@ from urllib.parse import unquote, urlsplit
 import anyio
 
 from fogactors.bus.base import MAX_BODY, Bus, Message
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.link import link_spec
-from fogactors.bus.memory import MemoryBus
 from fogactors.core import (
     ActorExited,
     ActorStarted,
@@ -50,7 +50,7 @@ from fogactors.errors import (
     StartFailed,
 )
 from fogactors.messaging.embedded import attended, embedded_broker
-from fogactors.messaging.facts import log_event
+from fogactors.messaging.log_events import log_event
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login
 

@@ -19,14 +19,6 @@ from fogactors import errors
 from fogactors.bus.base import Delivery
 from fogactors.bus.hosts import parse_hosts
 from fogactors.calls import from_json, to_json
-from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, AttemptStart, BeatWriter, Claim, Lease, Notices, Recorded
-from fogactors.coord.clock import clock_of
-from fogactors.coord.flows import FlowStore
-from fogactors.coord.history import History
-from fogactors.coord.letters import BATCH, LetterIndex, ParkedLetter
-from fogactors.coord.limits import Limits
-from fogactors.coord.schedules import ScheduleStore
-from fogactors.coord.steps import Steps
 from fogactors.errors import (
     CoordError,
     CoordRefused,
@@ -39,6 +31,14 @@ from fogactors.errors import (
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.store_server import STORE, LetterRecord, StoreAnswer, StoreCall, notice_key
+from fogactors.store.clock import clock_of
+from fogactors.store.dlq import BATCH, LetterIndex, ParkedLetter
+from fogactors.store.flows import FlowStore
+from fogactors.store.history import History
+from fogactors.store.limits import Limits
+from fogactors.store.schedules import ScheduleStore
+from fogactors.store.steps import Steps
+from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, AttemptStart, BeatWriter, Claim, Lease, Notices, Recorded
 from fogactors.wire.access import control_queue
 from fogactors.wire.topology import REPLIES
 

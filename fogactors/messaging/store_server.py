@@ -11,12 +11,12 @@ from msgspec import Raw, Struct
 
 from fogactors.bus.base import Message
 from fogactors.calls import Arguments, Function, to_json
-from fogactors.coord.letters import ParkedLetter
-from fogactors.coord.memory import MemoryCoord, MemoryStore
 from fogactors.errors import CoordError
 from fogactors.messages import Beat, DeadLetterFate
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
+from fogactors.store.dlq import ParkedLetter
+from fogactors.store.memory import MemoryCoord, MemoryStore
 from fogactors.wire.topology import REPLIES
 
 STORE: Final = "fogactors.store"

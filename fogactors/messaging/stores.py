@@ -8,12 +8,12 @@ from typing import Final, overload
 
 import anyio
 
-from fogactors.coord.base import CANCEL_KEEP_S, RESULT_TTL_S, UNCOUNTED, AttemptStart, Claim, Coord, Notices, Recorded
-from fogactors.coord.clock import Clock
-from fogactors.coord.memory import MemoryCoord, MemoryStore
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskResult
 from fogactors.messaging.embedded import embedded_store
+from fogactors.store.clock import Clock
+from fogactors.store.memory import MemoryCoord, MemoryStore
+from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, UNCOUNTED, AttemptStart, Claim, Coord, Notices, Recorded
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -36,7 +36,7 @@ def make_store(url: str | None, name: str) -> Coord | None:
         return ServedCoord(url, name=name)
     if not url.startswith(("redis://", "rediss://")):
         raise ConfigError(f"{name}: the URL of a store begins with redis://, rediss:// or memory://")
-    from fogactors.coord.redis import RedisCoord  # imported late: programs without Redis need no client
+    from fogactors.store.client import RedisCoord  # imported late: programs without Redis need no client
 
     try:
         return RedisCoord(with_quoted_login(url), name=name)

@@ -37,10 +37,10 @@ from fogactors.messages import DeadLetter, ErrorInfo, Reason
 from fogactors.messages import Event as WireEvent
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
-from fogactors.messaging.facts import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
+from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
 from fogactors.messaging.seen import Seen
 from fogactors.messaging.threads import Place, Threads
-from fogactors.tasks.conversation import join
+from fogactors.tasks.correlation import join
 from fogactors.tasks.deadletter import publish_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, step_for, told_traceback
 from fogactors.tasks.times import longest_s

@@ -32,8 +32,6 @@ from msgspec import Raw
 
 from fogactors.bus.base import MAX_BODY
 from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
-from fogactors.coord.base import RESULT_TTL_S, Coord
-from fogactors.coord.memory import MemoryCoord
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.errors import (
@@ -49,16 +47,18 @@ from fogactors.messages import Task, TaskResult
 from fogactors.messaging import compat, work
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.stores import NO_STORE, Storeless, close_store, make_store
-from fogactors.tasks.client import Submitter
+from fogactors.store.memory import MemoryCoord
+from fogactors.store.types import RESULT_TTL_S, Coord
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.tracker import Cancellation, Whereabouts
 from fogactors.tasks.context import Reporting, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.handle import Handle
-from fogactors.tasks.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.task import Mode, TaskDef, TaskOptions
 from fogactors.tasks.times import UNKNOWN_FOR_S, longest_s
-from fogactors.tasks.tracker import Cancellation, Whereabouts
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES, Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY
 from fogactors.wire.work import priority_of, work_topology

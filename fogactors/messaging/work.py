@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from fogactors.bus.base import Bus
-from fogactors.coord.base import Coord
 from fogactors.core import ChildSpec, Ref
 from fogactors.messages import PRIORITIES, Command, Control, Priority, Task
+from fogactors.store.types import Coord
 from fogactors.tasks import control
 from fogactors.tasks.executor.actor import KILL_S, TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import Cancel, Inspect, Refresh, TaskWhere, Where
 from fogactors.tasks.routes import Route

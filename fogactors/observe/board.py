@@ -20,7 +20,7 @@ from fogactors.core import (
 )
 from fogactors.messages import Reason, TaskState
 from fogactors.observe.stats import Rate
-from fogactors.roles.totals import Totals
+from fogactors.roles.metrics.totals import Totals
 from fogactors.tasks.events import (
     ResultUnrecorded,
     TaskDeadLettered,

@@ -22,7 +22,7 @@ from fogactors.messages import (
     TierLoad,
 )
 from fogactors.observe.http import Handler, HttpServer
-from fogactors.roles.reports import Reports, Seen
+from fogactors.roles.metrics.reports import Reports, Seen
 
 SENTINEL: Final = "node-sentinel"
 MIB: Final = 1 << 20

@@ -35,7 +35,7 @@ class Depth(Protocol):
 
 
 class ProgramLike(Protocol):
-    """The part of `fogactors.app.program.Program` that a display needs."""
+    """The part of `fogactors.runtime.program.Program` that a display needs."""
 
     @property
     def system(self) -> ActorSystem: ...

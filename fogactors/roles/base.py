@@ -10,16 +10,16 @@ from typing import Any, Final
 from fogactors.bus.base import Bus
 from fogactors.bus.link import LinkState, link_spec
 from fogactors.cluster.config import ClusterConfig
-from fogactors.coord.base import Coord
 from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
 from fogactors.messages import Command, Control
 from fogactors.roles.health import Health
-from fogactors.roles.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.store.types import Coord
 from fogactors.tasks import control
-from fogactors.tasks.budget import MemoryBudget
+from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.replay import DlqConfig
 from fogactors.tasks.tiers import Tiers

@@ -12,9 +12,9 @@ from typing import Any, Final, Literal
 
 import anyio
 
-from fogactors.coord.base import Coord
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
+from fogactors.store.types import Coord
 
 Check = Callable[[], str | None]
 """Returns the problem in a few words; `None`: there is none."""

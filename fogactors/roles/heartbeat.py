@@ -21,12 +21,12 @@ import anyio
 import anyio.to_thread
 from msgspec import Struct
 
-from fogactors.coord.clock import SKEW_TOLD_S, skew_text
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.errors import ActorError, CoordError
 from fogactors.messages import Beat
 from fogactors.roles.base import RoleContext
-from fogactors.roles.loads import loads_of
+from fogactors.roles.metrics.loads import loads_of
+from fogactors.store.clock import SKEW_TOLD_S, skew_text
 from fogactors.tasks.executor.run_queue import Load
 
 TURN_S: Final = 0.2

@@ -17,12 +17,12 @@ import msgspec
 from msgspec import Raw, Struct
 
 from fogactors.calls import BAD_VALUE
-from fogactors.coord.base import Coord
-from fogactors.coord.history import CHUNK_BYTES, KEEP_S, MAX_MB
 from fogactors.errors import CoordError
 from fogactors.messages import UTC, Count, ErrorInfo, Task, TaskState, Text
 from fogactors.ranges import Count as Positive
 from fogactors.ranges import Delay
+from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
+from fogactors.store.types import Coord
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0

@@ -12,7 +12,7 @@ from typing import IO, Any, Final
 import msgspec
 from msgspec import Struct
 
-from fogactors.tasks.conversation import causation_id, correlation_id
+from fogactors.tasks.correlation import causation_id, correlation_id
 from fogactors.tasks.tracing import trace_id, traceparent
 from fogactors.text import printable, printable_json
 

@@ -15,10 +15,10 @@ from msgspec import Meta
 
 from fogactors.bus.base import Message
 from fogactors.calls import brief
-from fogactors.coord.letters import ParkedLetter
 from fogactors.errors import FogError, WireError
 from fogactors.messages import DeadLetter, Reason, Task
 from fogactors.ranges import Delay
+from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.retry import step_for
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.topology import RETRY_STEPS_S, TASKS, due_queue, retry_exchange

@@ -18,10 +18,10 @@ import anyio
 import anyio.to_thread
 
 from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
-from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, CoordUnavailable, TaskDefinitionError, TaskResultError
-from fogactors.tasks.frames import is_worker_process
-from fogactors.tasks.handle import Handle
+from fogactors.store.types import Coord
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.process.frames import is_worker_process
 from fogactors.tasks.thread_scope import ThreadScope
 
 T = TypeVar("T")

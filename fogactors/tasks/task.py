@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from typing import Self
 
     from fogactors.messages import Priority, Task
+    from fogactors.tasks.client.handle import FollowsTasks, Handle
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.flows.handle import FlowHandle
-    from fogactors.tasks.handle import FollowsTasks, Handle
 
 
 P = ParamSpec("P")
@@ -258,7 +258,7 @@ class TaskDef(Generic[P, R]):
 
     def restore_handle(self, task_id: str, submitter: FollowsTasks) -> Handle[R]:
         """Return the handle of an earlier call of this task, for `Context.step`."""
-        from fogactors.tasks.handle import Handle  # Worker processes start without it.
+        from fogactors.tasks.client.handle import Handle  # Worker processes start without it.
 
         return Handle(task_id, self, submitter, name=self.name)
 

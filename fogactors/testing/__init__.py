@@ -2,8 +2,8 @@
 
 from fogactors.bus.embedded import Faults
 from fogactors.testing.clock import FakeClock, SkewedClock, run_virtual
+from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.kit import Fog, eventually, fog
-from fogactors.testing.letters import DeadLetters
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.scripted import (
     Crash,

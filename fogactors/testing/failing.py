@@ -8,7 +8,7 @@ from collections import deque
 from typing import Any
 
 from fogactors.tasks.context import About
-from fogactors.tasks.isolation import Outcome, ProcessPool
+from fogactors.tasks.process.pool import Outcome, ProcessPool
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import TaskDef
 

@@ -30,15 +30,15 @@ from typing import Any, Final, ParamSpec, TypeVar
 import anyio
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
-from fogactors.coord import Coord, MemoryCoord, MemoryStore
-from fogactors.coord.schedules import Definition
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.errors import ActorDead
 from fogactors.messages import TaskResult
 from fogactors.messaging.embedded import name_broker
 from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
-from fogactors.roles.reports import MetricsConfig, MetricsServer, Reports
-from fogactors.tasks.client import Handle, Submitter
+from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.store import Coord, MemoryCoord, MemoryStore
+from fogactors.store.schedules import Definition
+from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
@@ -51,8 +51,8 @@ from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.clock import SkewedClock
+from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
-from fogactors.testing.letters import DeadLetters
 from fogactors.testing.recorder import EventRecorder
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import PARKED

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from fogactors.app.service import Service
+    from fogactors.service.service import Service
     from fogactors.testing.kit import Fog
 
 

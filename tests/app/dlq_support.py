@@ -9,12 +9,12 @@ from typing import Any
 
 from msgspec import Raw
 
-from fogactors.app.dlq import Operator, Selection
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
-from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.coord.clock import Clock
-from fogactors.coord.letters import ParkedLetter
 from fogactors.messages import DeadLetter, DeadLetterFate, ErrorInfo, Task
+from fogactors.ops.dlq import Operator, Selection
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store.clock import Clock
+from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, publish_letter
 from fogactors.tasks.replay import entry_of
 from fogactors.wire import decode, encode, fog_topology

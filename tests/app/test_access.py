@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from fogactors.app import cli
-from fogactors.app.cli.common import state
+from fogactors import cli
+from fogactors.cli.common import state
 
 PASSWORD = "open sesame"  # noqa: S105
 

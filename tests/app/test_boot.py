@@ -10,10 +10,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from fogactors.app.boot import exit_code, report, run
-from fogactors.app.remote import Remote
-from fogactors.app.services import part_for
-from fogactors.app.settings import Settings
+from fogactors.config.settings import Settings
 from fogactors.errors import (
     AccessRefused,
     BusUnavailable,
@@ -24,6 +21,9 @@ from fogactors.errors import (
     StoppedAtBoot,
     TaskArgumentError,
 )
+from fogactors.runtime.boot import exit_code, report, run
+from fogactors.runtime.connect import part_for
+from fogactors.runtime.remote import Remote
 
 
 def caused(error: Exception, by: Exception) -> Exception:

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from fogactors.app.check import Finding, check, overlong
-from fogactors.app.settings import Settings
+from fogactors.config.check import Finding, check, overlong
+from fogactors.config.settings import Settings
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.app import cli
-from fogactors.app.cli.common import state
+from fogactors import cli
+from fogactors.cli.common import state
 from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.task import task
 

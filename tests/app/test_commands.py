@@ -6,7 +6,7 @@ import re
 
 import typer.main
 
-from fogactors.app.cli import app
+from fogactors.cli import app
 
 NO_DATA = {"run", "worker", "up", "demo", "cluster recover"}
 """They run until they are stopped or done, and show what happens; `demo` writes its results to a file of JSON lines."""

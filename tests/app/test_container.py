@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.app.container import memory_limit_mb, narrow, task_memory_mb
+from fogactors.config.container import memory_limit_mb, narrow, task_memory_mb
 
 MIB = 1 << 20
 NO_LIMIT = "9223372036854771712\n"

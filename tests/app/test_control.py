@@ -6,13 +6,13 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.app.cli.control import _cancelled, _found
-from fogactors.app.program import Program
-from fogactors.app.settings import Settings
+from fogactors.cli.control import _cancelled, _found
+from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
+from fogactors.runtime.program import Program
+from fogactors.tasks.client.tracker import Cancellation, Whereabouts
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
-from fogactors.tasks.tracker import Cancellation, Whereabouts
 from fogactors.text import printable
 
 AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)

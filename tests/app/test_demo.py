@@ -14,17 +14,17 @@ import anyio
 import psutil
 import pytest
 
-from fogactors.app.cli import main
-from fogactors.app.demo.job import File, Found, Job, JobRun, Ledger, Row, scan
-from fogactors.app.demo.work import Digest, Unparsable, compression, digest, tokens
-from fogactors.app.program import Program
-from fogactors.app.settings import ProbeSettings, Settings
-from fogactors.app.workers import worker_tree
+from fogactors.cli import main
+from fogactors.config.settings import ProbeSettings, Settings
 from fogactors.core import Events
+from fogactors.demo.job import File, Found, Job, JobRun, Ledger, Row, scan
+from fogactors.demo.work import Digest, Unparsable, compression, digest, tokens
 from fogactors.errors import ConfigError
 from fogactors.journal import Journal
 from fogactors.observe.board import Board
 from fogactors.roles import WORK
+from fogactors.runtime.program import Program
+from fogactors.runtime.workers import worker_tree
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_a_file_that_cannot_be_read_is_a_failure_and_no_loss(fogactors, folder, 
         (folder / "a.py").unlink()  # tests may run as root, whom permissions do not stop
         return found
 
-    monkeypatch.setattr(sys.modules["fogactors.app.cli.demo"], "scan", scan_then_lose)
+    monkeypatch.setattr(sys.modules["fogactors.cli.demo"], "scan", scan_then_lose)
     code, stdout, stderr = fogactors("demo", folder, "--out", out)
     failed = [row for row in rows_of(out) if row["state"] == "failed"]
     assert sorted(row["kind"] for row in failed) == ["compression", "digest", "tokens"]
@@ -303,7 +303,7 @@ def test_a_lost_task_is_a_failure_of_the_command(fogactors, folder, monkeypatch)
         """Neither record nor ack."""
         return [held for held, _ in ended]
 
-    monkeypatch.setattr("fogactors.app.demo.job.RESULT_S", 0.001)
+    monkeypatch.setattr("fogactors.demo.job.RESULT_S", 0.001)
     monkeypatch.setattr("fogactors.tasks.executor.settle.Settler.succeeded_all", unrecorded)
     code, stdout, stderr = fogactors("demo", folder)
     assert code == 1

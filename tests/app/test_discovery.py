@@ -14,10 +14,10 @@ import anyio
 import pytest
 
 from fogactors import Service
-from fogactors.app import discovery
-from fogactors.app.instance import Instance, publishing
 from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.journal import NAME
+from fogactors.runtime import discovery
+from fogactors.runtime.instance import Instance, publishing
 
 
 @pytest.fixture(autouse=True)

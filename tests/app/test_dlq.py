@@ -4,10 +4,10 @@ import anyio
 import pytest
 from msgspec import Raw
 
-from fogactors.app.dlq import Selection, edited, find, task_of
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, CoordUnavailable, DeadLetterMissing, TaskArgumentError, WireError
 from fogactors.messages import Task, TaskResult
+from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 from fogactors.wire import decode, encode
@@ -121,7 +121,7 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
 
 
 async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_again(monkeypatch):
-    monkeypatch.setattr("fogactors.app.dlq.PAGE", 1)
+    monkeypatch.setattr("fogactors.ops.dlq.PAGE", 1)
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
 
@@ -139,7 +139,7 @@ async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_
 
 
 async def test_a_limit_counts_across_pages(monkeypatch):
-    monkeypatch.setattr("fogactors.app.dlq.PAGE", 1)
+    monkeypatch.setattr("fogactors.ops.dlq.PAGE", 1)
     async with desk() as here:
         await here.park(*map(letter_of, ids(5)))
         assert await chosen(here, limit=3) == ids(3)
@@ -301,7 +301,7 @@ async def test_a_replay_after_an_edit_takes_the_edited_one():
 
 
 async def test_an_edit_that_nobody_indexes_is_noticed(monkeypatch):
-    monkeypatch.setattr("fogactors.app.dlq.INDEXED_S", 0.1)
+    monkeypatch.setattr("fogactors.ops.dlq.INDEXED_S", 0.1)
     async with desk() as here:
         await here.park(letter_of("a"))
         new = edited(letter_of("a"), b'{"a":7}', add)

@@ -8,14 +8,14 @@ import pytest
 import typer
 from msgspec.structs import replace
 
-from fogactors.app.cli import dlq as commands
-from fogactors.app.cli import letters
-from fogactors.app.cli.common import task_arguments
-from fogactors.app.cli.dlq import select
-from fogactors.app.cli.letters import JsonArray, LetterTable, print_letter
-from fogactors.app.dlq import PastEvent, task_of
+from fogactors.cli import dlq as commands
+from fogactors.cli import dlq_output as letters
+from fogactors.cli.common import task_arguments
+from fogactors.cli.dlq import select
+from fogactors.cli.dlq_output import JsonArray, LetterTable, print_letter
 from fogactors.errors import ConfigError
 from fogactors.messages import ErrorInfo
+from fogactors.ops.dlq import PastEvent, task_of
 from fogactors.tasks.replay import entry_of
 from fogactors.wire import encode
 from tests.app.dlq_support import NOW, letter_of

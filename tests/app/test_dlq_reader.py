@@ -4,9 +4,9 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from fogactors.app.dlq import StreamReader
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing
+from fogactors.ops.dlq import StreamReader
 from fogactors.tasks.replay import entry_of
 from fogactors.wire.topology import PARKED
 from tests.app.dlq_support import desk, letter_of
@@ -81,7 +81,7 @@ async def test_another_message_in_its_place_is_not_taken_for_it(other):
 
 
 async def test_an_offset_that_never_comes_is_not_waited_for_without_end(monkeypatch):
-    monkeypatch.setattr("fogactors.app.dlq.READ_S", 0.1)
+    monkeypatch.setattr("fogactors.ops.dlq.READ_S", 0.1)
     async with desk() as here, StreamReader(here.bus) as reader:
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="gave nothing at offset 7"):
             await reader.letter(entry_of(letter_of("a"), 7))

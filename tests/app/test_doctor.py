@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from fogactors.app.doctor import Setup, findings_of
-from fogactors.app.settings import load
 from fogactors.bus.management import Difference
+from fogactors.config.settings import load
+from fogactors.ops.doctor import Setup, findings_of
 from tests.app.test_problems import WELL
 
 SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_COORD__URL": "redis://r"}, default_ok=True)

@@ -14,11 +14,11 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from fogactors import Context, RetryPolicy, Service
+from fogactors import Context, RetryPolicy, Service, blocking
 from fogactors.core import Events
 from fogactors.errors import CallTimeout, RemoteError
-from fogactors.messaging import EventBus, RPCClient, RPCServer, TaskQueue, blocking
-from fogactors.messaging.facts import EventDeadLettered, RequestDropped, RequestFailed
+from fogactors.messaging import EventBus, RPCClient, RPCServer, TaskQueue
+from fogactors.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
 from fogactors.tasks.events import TaskDeadLettered
 from fogactors.testing import EventRecorder, eventually
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from fogactors.app import topology
-from fogactors.app.settings import load
-from fogactors.app.topology import management_url
+from fogactors.config.settings import load
+from fogactors.ops import topology
+from fogactors.ops.topology import management_url
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 from typer.testing import CliRunner
 
-from fogactors.app.cli import app
-from fogactors.app.cli.nodes import print_beats
+from fogactors.cli import app
+from fogactors.cli.nodes import print_beats
 from fogactors.messages import Beat
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)

@@ -9,10 +9,10 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from fogactors.app.probe import lines, plain_address
-from fogactors.app.settings import load
+from fogactors.config.settings import load
 from fogactors.errors import ConfigError
 from fogactors.observe.probe import ProbeServer
+from fogactors.ops.probe import lines, plain_address
 from fogactors.roles.health import Health
 
 HOST, PORT = "FOGACTORS_PROBE__HOST", "FOGACTORS_PROBE__PORT"
@@ -104,7 +104,7 @@ def test_what_cannot_be_asked_is_one_line_and_exit_2(words, env, says, tmp_path)
 
 
 def test_the_short_way_pays_for_no_library(tmp_path):
-    code = "import sys; from fogactors.app.probe import main; main(['livez']); print(sorted(sys.modules))"
+    code = "import sys; from fogactors.ops.probe import main; main(['livez']); print(sorted(sys.modules))"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, env={PORT: "1"}, capture_output=True, text=True, timeout=30
     )

@@ -6,13 +6,13 @@ from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
-from fogactors.app.cli.status import view
-from fogactors.app.problems import problems_of
-from fogactors.app.queues import Queues, QueueState
-from fogactors.app.status import BrokerFacts, BrokerNode, Facts, LetterFacts, StoreFacts, node_of_row
-from fogactors.coord.letters import ParkedLetter
+from fogactors.cli.status import view
 from fogactors.messages import Beat
 from fogactors.observe.terminal import make_console
+from fogactors.ops.problems import problems_of
+from fogactors.ops.queues import Queues, QueueState
+from fogactors.ops.status import BrokerFacts, BrokerNode, Facts, LetterFacts, StoreFacts, node_of_row
+from fogactors.store.dlq import ParkedLetter
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 REAPED = QueueState(name="dlq", ready=0, consumers=1)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from fogactors.app.program import Program
-from fogactors.app.services import Embedded
-from fogactors.app.settings import Settings
+from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
+from fogactors.runtime.connect import Embedded
+from fogactors.runtime.program import Program
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task

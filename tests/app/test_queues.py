@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from fogactors.app.cli.queues import queue_table
-from fogactors.app.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded
+from fogactors.cli.queues import queue_table
 from fogactors.observe.terminal import make_console
+from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded
 
 
 def state(name: str, ready: int = 0, consumers: int = 0, **more) -> QueueState:

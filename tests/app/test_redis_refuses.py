@@ -8,14 +8,14 @@ from pathlib import Path
 import anyio
 import pytest
 
-from fogactors.app import remote
-from fogactors.app.program import Program
-from fogactors.app.remote import Remote
-from fogactors.app.settings import BusSettings, ClusterSettings, CoordSettings, Settings
+from fogactors.config.settings import BusSettings, ClusterSettings, CoordSettings, Settings
 from fogactors.core import Events
 from fogactors.errors import CoordRefused, StoppedAtBoot
 from fogactors.roles.heartbeat import HeartbeatLost
 from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, StopTurn, StoreAway
+from fogactors.runtime import remote
+from fogactors.runtime.program import Program
+from fogactors.runtime.remote import Remote
 from fogactors.testing import EventRecorder
 from fogactors.wire import Topology
 from tests.coord.answering import Answering

@@ -10,12 +10,12 @@ import anyio
 import pytest
 
 from fogactors import Context, RetryPolicy, Service
-from fogactors.app.queues import set_paused
-from fogactors.app.settings import load
+from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.messaging.embedded import embedded_store
-from fogactors.roles.totals import Totals
-from fogactors.tasks.client import Submitter
+from fogactors.ops.queues import set_paused
+from fogactors.roles.metrics.totals import Totals
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult
 from fogactors.tasks.schedules.manage import ScheduleClient

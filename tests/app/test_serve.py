@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from fogactors.app.boot import EXIT_STUCK
-from fogactors.app.cli import serve
-from fogactors.app.settings import Settings
+from fogactors.cli import serve
+from fogactors.config.settings import Settings
 from fogactors.core import ChildStuck
+from fogactors.runtime.boot import EXIT_STUCK
 
 pytestmark = pytest.mark.asyncio
 

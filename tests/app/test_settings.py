@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.app.settings import DEFAULT_TIERS, Settings, load
-from fogactors.app.settings_load import env_name, masked
+from fogactors.config.load import env_name, masked
+from fogactors.config.settings import DEFAULT_TIERS, Settings, load
 from fogactors.errors import ConfigError
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"

@@ -5,12 +5,12 @@ from typing import get_args
 
 import pytest
 
-from fogactors.app.program import role_context
-from fogactors.app.services import Embedded
-from fogactors.app.settings import DlqSettings, Settings, load
-from fogactors.app.settings_topology import topology_of
+from fogactors.config.settings import DlqSettings, Settings, load
+from fogactors.config.topology import topology_of
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
+from fogactors.runtime.connect import Embedded
+from fogactors.runtime.program import role_context
 from fogactors.tasks.replay import DlqConfig, DlqPolicy
 from fogactors.wire.topology import PARKED
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.app.settings import TlsSettings, load, with_tls
+from fogactors.config.settings import TlsSettings, load, with_tls
 from fogactors.errors import ConfigError
 
 ON = TlsSettings(enabled=True, ca_file="/run/ca.pem")

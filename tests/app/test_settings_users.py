@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.app.settings import DEFAULT_USERS, Settings, load, users_of
+from fogactors.config.settings import DEFAULT_USERS, Settings, load, users_of
 from fogactors.errors import ConfigError
 from fogactors.wire.access import User
 

@@ -14,8 +14,8 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.trace import SpanKind, StatusCode
 
 from fogactors import Context, Event, Service, Skip, chain, traced, traceparent
+from fogactors.contrib.otel import instrument, uninstrument
 from fogactors.errors import MessageTooLarge, RemoteError
-from fogactors.otel import instrument, uninstrument
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.tracing import parse
 from fogactors.testing import eventually
@@ -174,9 +174,7 @@ async def test_a_task_with_an_invalid_traceparent_runs_outside_of_any_trace():
 
 
 def test_only_the_otel_module_needs_opentelemetry():
-    program = (
-        "import sys; sys.modules['opentelemetry'] = None; from fogactors import *; print('ok'); import fogactors.otel"
-    )
+    program = "import sys; sys.modules['opentelemetry'] = None; from fogactors import *; print('ok'); import fogactors.contrib.otel"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "ok\n"
     assert done.stderr.endswith("install the extra [otel]\n")

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from fogactors.app.discovery import data_directory
 from fogactors.errors import ConfigError
+from fogactors.runtime.discovery import data_directory
 from tests.app.test_cli import start, wait_for, wait_line
 
 TASKS = """

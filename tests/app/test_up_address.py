@@ -16,7 +16,7 @@ import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from fogactors.app.cli.listen import parse_address
+from fogactors.cli.listen import parse_address
 from fogactors.errors import ConfigError
 from fogactors.messaging.session import Session
 from tests.app.test_cli import wait_line

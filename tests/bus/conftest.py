@@ -13,8 +13,8 @@ import pytest
 
 from fogactors.bus import MAX_BODY, Bus, MemoryBroker, MemoryBus
 from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.embedded.server import serve
 from fogactors.bus.management import Management
-from fogactors.bus.server import serve
 from fogactors.wire import Topology
 from tests.services import RabbitMQ, ServiceUnavailable, service_url, skip_or_fail
 from tests.support.proxy import TcpProxy

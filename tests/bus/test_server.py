@@ -22,7 +22,7 @@ from pika.exceptions import ChannelClosedByBroker, NackError, ProbableAuthentica
 from fogactors.bus import MemoryBroker, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.amqp.frames import METHOD, PROTOCOL_HEADER, frame_of
-from fogactors.bus.server import serve
+from fogactors.bus.embedded.server import serve
 from fogactors.errors import QueueMissing
 from fogactors.journal import Journal
 from fogactors.wire import Binding, Exchange, Queue, Topology

@@ -10,7 +10,7 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.app.instance import Instance, running_instance
+from fogactors.runtime.instance import Instance, running_instance
 from tests.app.test_cli import start, wait_line
 from tests.support.cache import CONSTRAINTS, cached, environment
 

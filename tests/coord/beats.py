@@ -1,7 +1,7 @@
 """Write one heartbeat, as the heartbeat thread does."""
 
-from fogactors.coord import Coord
 from fogactors.messages import Beat
+from fogactors.store import Coord
 
 
 def write_beat(coord: Coord, beat: Beat, ttl_s: float) -> None:

@@ -13,13 +13,13 @@ import pytest_asyncio
 import redis
 from anyio.from_thread import start_blocking_portal
 
-from fogactors.bus.server import serve
-from fogactors.coord import Coord, MemoryCoord, MemoryStore
-from fogactors.coord.redis import RedisCoord
+from fogactors.bus.embedded.server import serve
 from fogactors.messaging.embedded import embedded_broker
 from fogactors.messaging.session import Session
 from fogactors.messaging.store_client import ServedCoord
 from fogactors.messaging.store_server import serving_store
+from fogactors.store import Coord, MemoryCoord, MemoryStore
+from fogactors.store.client import RedisCoord
 from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
 from tests.coord.walled import AclRedis
 from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import anyio
 
-from fogactors.coord.redis import RedisCoord
+from fogactors.store.client import RedisCoord
 from tests.services import RedisServer
 from tests.support.proxy import TcpProxy
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from fogactors.coord import Clock
-from fogactors.coord import clock as module
+from fogactors.store import Clock
+from fogactors.store import clock as module
 
 HOUR_S = 3600.0
 

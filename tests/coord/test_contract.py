@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from fogactors.coord import Coord, done_channel
 from fogactors.errors import CoordUnavailable, LeaseLost
 from fogactors.messages import Beat, ErrorInfo, TaskResult
+from fogactors.store import Coord, done_channel
 from tests.coord.beats import write_beat
 
 pytestmark = pytest.mark.asyncio

@@ -6,7 +6,7 @@ from functools import partial
 import anyio
 import pytest
 
-from fogactors.coord import AttemptStart
+from fogactors.store import AttemptStart
 from tests.coord.test_contract import result
 
 pytestmark = pytest.mark.asyncio

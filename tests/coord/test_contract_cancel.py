@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors.coord import Claim, Coord, done_channel
+from fogactors.store import Claim, Coord, done_channel
 from tests.coord.test_contract import result, take
 
 pytestmark = pytest.mark.asyncio

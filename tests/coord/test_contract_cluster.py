@@ -3,8 +3,8 @@
 import anyio.to_thread
 import pytest
 
-from fogactors.coord import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING
 from fogactors.errors import CoordUnavailable, LeaseLost
+from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING
 from tests.coord.beats import write_broker_beat
 
 pytestmark = pytest.mark.asyncio

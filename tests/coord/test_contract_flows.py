@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 import pytest
 from msgspec import Raw
 
-from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.coord.flows import END, PAGE, START, FlowHead, FlowState, Node, ReadyStep, ResultPage, Taken
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store.flows import END, PAGE, START, FlowHead, FlowState, Node, ReadyStep, ResultPage, Taken
 
 pytestmark = pytest.mark.asyncio
 

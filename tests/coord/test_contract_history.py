@@ -2,7 +2,7 @@
 
 import pytest
 
-from fogactors.coord.history import CHUNK_BYTES, OVERHEAD_BYTES, Page
+from fogactors.store.history import CHUNK_BYTES, OVERHEAD_BYTES, Page
 
 pytestmark = pytest.mark.asyncio
 

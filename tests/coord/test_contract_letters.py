@@ -6,8 +6,8 @@ import anyio
 import pytest
 from msgspec import structs
 
-from fogactors.coord import LetterIndex, ParkedLetter
 from fogactors.messages import DeadLetterFate
+from fogactors.store import LetterIndex, ParkedLetter
 
 pytestmark = pytest.mark.asyncio
 

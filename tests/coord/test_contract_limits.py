@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors.coord.limits import PASS_AFTER_S, PASS_AGAIN_S, Permit
+from fogactors.store.limits import PASS_AFTER_S, PASS_AGAIN_S, Permit
 
 pytestmark = pytest.mark.asyncio
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec import Raw
 
-from fogactors.coord.schedules import Definition, Schedule, Template, Timing
+from fogactors.store.schedules import Definition, Schedule, Template, Timing
 
 pytestmark = pytest.mark.asyncio
 

@@ -6,10 +6,10 @@ import anyio
 import pytest
 from msgspec import structs
 
-from fogactors.coord import Claim, Lease, MemoryCoord, MemoryStore, ParkedLetter, done_channel
-from fogactors.coord.memory import NOTICES_BUFFERED
 from fogactors.errors import CoordUnavailable
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.store import Claim, Lease, MemoryCoord, MemoryStore, ParkedLetter, done_channel
+from fogactors.store.memory import NOTICES_BUFFERED
 from tests.coord.beats import write_beat
 
 pytestmark = pytest.mark.asyncio

@@ -10,7 +10,10 @@ import anyio.to_thread
 import pytest
 import redis.asyncio
 
-from fogactors.coord import (
+from fogactors.errors import CoordRefused
+from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.roles.sentinel.incarnation import incarnation_key
+from fogactors.store import (
     CLUSTER_MASTER,
     CLUSTER_MEMBERS,
     CLUSTER_STOPPING,
@@ -19,11 +22,8 @@ from fogactors.coord import (
     ParkedLetter,
     done_channel,
 )
-from fogactors.coord.limits import Permit
-from fogactors.coord.redis import RedisCoord
-from fogactors.errors import CoordRefused
-from fogactors.messages import Beat, DeadLetterFate, TaskResult
-from fogactors.roles.sentinel.incarnation import incarnation_key
+from fogactors.store.client import RedisCoord
+from fogactors.store.limits import Permit
 from fogactors.wire.access import ACCESS_ROLES
 from tests.coord import test_contract_flows as flows
 from tests.coord.beats import write_beat, write_broker_beat

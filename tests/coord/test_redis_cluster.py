@@ -9,9 +9,9 @@ import anyio.to_thread
 import pytest
 import pytest_asyncio
 
-from fogactors.coord import CLUSTER_MASTER, CLUSTER_MEMBERS
-from fogactors.coord.redis import RedisCoord
 from fogactors.errors import LeaseLost
+from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
+from fogactors.store.client import RedisCoord
 from tests.coord.beats import write_broker_beat
 from tests.coord.far import client, far, lose_the_answer
 from tests.services import RedisServer

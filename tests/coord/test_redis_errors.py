@@ -9,8 +9,8 @@ import anyio
 import pytest
 import uvloop
 
-from fogactors.coord.redis import _ignore_errors, _translated
 from fogactors.errors import CoordUnavailable
+from fogactors.store.client import _ignore_errors, _translated
 
 
 def write_with(guard: AbstractContextManager[None], writer: asyncio.StreamWriter) -> None:

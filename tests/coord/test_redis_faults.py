@@ -11,11 +11,11 @@ import pytest
 import redis.asyncio
 from msgspec import structs
 
-from fogactors.coord.base import done_channel
-from fogactors.coord.letters import ParkedLetter
-from fogactors.coord.redis import RedisCoord
 from fogactors.errors import CoordRefused, CoordUnavailable
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.store.client import RedisCoord
+from fogactors.store.dlq import ParkedLetter
+from fogactors.store.types import done_channel
 from tests.coord.beats import write_beat, write_broker_beat
 from tests.coord.far import client, far, lose_the_answer
 from tests.services import RedisServer

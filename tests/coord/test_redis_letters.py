@@ -9,10 +9,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import pytest_asyncio
 
-from fogactors.coord import Claim, MemoryCoord, MemoryStore, ParkedLetter, done_channel
-from fogactors.coord.redis import RedisCoord
-from fogactors.coord.redis_letters import KEYS
 from fogactors.messages import DeadLetterFate, TaskResult
+from fogactors.store import Claim, MemoryCoord, MemoryStore, ParkedLetter, done_channel
+from fogactors.store.client import RedisCoord
+from fogactors.store.redis_letters import KEYS
 from tests.coord.far import client, far, lose_the_answer
 from tests.services import RedisServer
 

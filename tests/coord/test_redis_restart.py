@@ -8,8 +8,8 @@ from secrets import token_urlsafe
 import anyio
 import pytest
 
-from fogactors.coord import AttemptStart
 from fogactors.messages import TaskResult
+from fogactors.store import AttemptStart
 from fogactors.wire.access import User
 from tests.coord.far import client
 from tests.coord.walled import AclRedis

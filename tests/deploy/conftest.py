@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from fogactors.app import cli
-from fogactors.app.cli.common import state
+from fogactors import cli
+from fogactors.cli.common import state
 from swarm.commands import swarm
 from tests.deploy.client import ScriptedClient, path_with
 

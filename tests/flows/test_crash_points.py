@@ -7,8 +7,8 @@ import pytest
 
 from fogactors import Outcome, Submitter, chain, gather, task
 from fogactors.bus import MemoryBus
-from fogactors.coord import MemoryCoord
 from fogactors.errors import FogError
+from fogactors.store import MemoryCoord
 from fogactors.tasks.flows import advance, submit
 from tests.support.crash import Mortal
 from tests.tasks import crash_tasks

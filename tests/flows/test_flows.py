@@ -10,13 +10,13 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Outcome, Results, chain, gather, traced
-from fogactors.app.dlq import edited
-from fogactors.coord import MemoryCoord
-from fogactors.coord.flows import PAGE
 from fogactors.errors import CoordUnavailable, MessageTooLarge, ResultTimeout, TaskCancelled, TaskFailed
 from fogactors.messages import Task, TaskResult
-from fogactors.roles import flow_repairer
-from fogactors.tasks.conversation import correlated
+from fogactors.ops.dlq import edited
+from fogactors.roles.dlq import flow_repairer
+from fogactors.store import MemoryCoord
+from fogactors.store.flows import PAGE
+from fogactors.tasks.correlation import correlated
 from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
 from fogactors.tasks.executor import flows
 from fogactors.tasks.flows import advance, submit

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fogactors.app.check import check
-from fogactors.app.container import OWN_MB
-from fogactors.app.settings import DEFAULT_USERS, load, users_of
+from fogactors.config.check import check
+from fogactors.config.container import OWN_MB
+from fogactors.config.settings import DEFAULT_USERS, load, users_of
 from fogactors.wire.access import redis_acl
 from tests.images.conf import IMAGES, rabbitmq_conf
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from fogactors.app import cli
-from fogactors.app.cli.common import state
+from fogactors import cli
+from fogactors.cli.common import state
 from tests.integration.fog import Done, Fog, Services, apply_topology, own_vhost
 from tests.services import ServiceUnavailable, service_url, skip_or_fail
 from tests.services.archive import ensure_tools

@@ -20,9 +20,9 @@ from anyio.abc import Process
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.bus import Bus, Message
-from fogactors.coord import Coord
-from fogactors.coord.base import done_channel
 from fogactors.messages import DeadLetter, TaskResult
+from fogactors.store import Coord
+from fogactors.store.types import done_channel
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.tasks.times import utc_now

@@ -20,9 +20,9 @@ import msgspec
 
 from fogactors.bus import Bus
 from fogactors.bus.amqp import AmqpBus
-from fogactors.coord.redis import RedisCoord
 from fogactors.core import ActorSystem, Events
 from fogactors.roles import ROLES
+from fogactors.store.client import RedisCoord
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.times import utc_now
 from tests.support.crash import Call, Mortal, When, crash_at

@@ -25,15 +25,15 @@ import anyio
 import httpx2
 import psutil
 
-from fogactors.app.program import tiers_of
-from fogactors.app.settings import Settings
 from fogactors.bus import MAX_BODY
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.management import Management
-from fogactors.coord import Coord
+from fogactors.config.settings import Settings
 from fogactors.messages import DeadLetter
 from fogactors.messaging.stores import close_store, make_store
-from fogactors.tasks.client import Submitter
+from fogactors.runtime.program import tiers_of
+from fogactors.store import Coord
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.deadletter import FATE_TYPE
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode

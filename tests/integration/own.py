@@ -17,11 +17,11 @@ from typing import Any
 
 import anyio
 
-from fogactors.app.program import Program
-from fogactors.app.settings import BusSettings, CoordSettings, NodeSettings, Settings
+from fogactors.config.settings import BusSettings, CoordSettings, NodeSettings, Settings
 from fogactors.core import Events
 from fogactors.errors import BusError
-from fogactors.tasks.client import Submitter
+from fogactors.runtime.program import Program
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.registry import Registry
 from fogactors.testing import EventRecorder
 from tests.integration.fog import Services, apply_topology, connected

@@ -13,13 +13,13 @@ import anyio
 import psutil
 import pytest
 
-from fogactors.app.settings import BusSettings
 from fogactors.bus.base import Delivery, Message
-from fogactors.coord.redis import RedisCoord
+from fogactors.config.settings import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter, Task, TaskResult
-from fogactors.tasks.client import Submitter
+from fogactors.store.client import RedisCoord
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.tasks.registry import default_registry

@@ -17,8 +17,8 @@ import psutil
 import pytest
 from msgspec import Raw
 
-from fogactors.tasks.client import Handle, Submitter
-from fogactors.tasks.tracker import THREAD
+from fogactors.tasks.client.submitter import Handle, Submitter
+from fogactors.tasks.client.tracker import THREAD
 from tests.integration.fog import Command, Fog, connected, submitting, until
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]

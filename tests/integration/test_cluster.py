@@ -13,10 +13,10 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors.app.probe import ask
 from fogactors.bus import Bus, Delivery, Message
 from fogactors.errors import BusError
 from fogactors.messages import NodeMetrics
+from fogactors.ops.probe import ask
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import Node

@@ -11,7 +11,7 @@ import anyio
 import psutil
 import pytest
 
-from fogactors.tasks.client import Handle, Submitter
+from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.retry import step_for
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 from tests.integration import worker_tasks as tasks

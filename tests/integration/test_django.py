@@ -83,7 +83,7 @@ class Site:
 
     def start_worker(self, services: Services) -> Command:
         out, err = self.folder / "worker.out", self.folder / "worker.err"
-        command = [str(self.python), "-m", "fogactors", "worker", "fogactors.django:default"]
+        command = [str(self.python), "-m", "fogactors", "worker", "fogactors.contrib.django:default"]
         with out.open("wb") as to_out, err.open("wb") as to_err:
             process = subprocess.Popen(
                 command, cwd=self.folder, env=self._environment(services), stdout=to_out, stderr=to_err
@@ -136,13 +136,13 @@ async def test_workers_run_the_tasks_of_a_site(site: Site, services: Services):
 
 def test_what_is_wrong_is_said_in_one_line(site: Site):
     worker = ("-m", "fogactors", "worker")
-    missing = site.run(*worker, "fogactors.django:default", code=2, DJANGO_SETTINGS_MODULE="")
+    missing = site.run(*worker, "fogactors.contrib.django:default", code=2, DJANGO_SETTINGS_MODULE="")
     assert "You must either define the environment variable DJANGO_SETTINGS_MODULE" in missing
-    assert "fogactors.django:other is no Service" in site.run(*worker, "fogactors.django:other", code=2)
+    assert "fogactors.contrib.django:other is no Service" in site.run(*worker, "fogactors.contrib.django:other", code=2)
     with (site.folder / "mysite/settings.py").open("a") as settings:
         settings.write('TASKS["default"]["QUEUES"] = ["default", "mails"]\n')
         settings.write('TASKS["patient"]["OPTIONS"]["retries"] = 1\n')
-        settings.write('TASKS["typo"] = {"BACKEND": "fogactors.django.FogBackend"}\n')
+        settings.write('TASKS["typo"] = {"BACKEND": "fogactors.contrib.django.FogBackend"}\n')
     mistakes = (
         "charge.using(queue_name='mails').enqueue('a', 1)",
         "charge.using(backend='patient')",
@@ -152,4 +152,4 @@ def test_what_is_wrong_is_said_in_one_line(site: Site):
     mails, retries, typo, _durability_warning = site.shell(f"\n{tries}").splitlines()
     assert mails == "there is no tier 'mails'; there are: light, medium, heavy"
     assert retries == "OPTIONS of TASKS['patient']: Object contains unknown field `retries`"
-    assert typo.startswith("Could not find backend 'fogactors.django.FogBackend'")
+    assert typo.startswith("Could not find backend 'fogactors.contrib.django.FogBackend'")

@@ -20,8 +20,8 @@ import redis
 from msgspec import Raw
 
 from fogactors import EventBus, PermanentError, TaskQueue
-from fogactors.coord.letters import ParkedLetter
 from fogactors.messages import DeadLetter, Task
+from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import publish_letter
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLQ, PARKED

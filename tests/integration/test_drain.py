@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from fogactors.tasks.client import Handle, Submitter
+from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.wire.topology import DLQ
 from tests.integration.fog import Command, Fog, apply_topology, connected, own_vhost, submitting, until

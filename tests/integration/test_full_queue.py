@@ -12,7 +12,7 @@ from fogactors.bus.base import Delivery
 from fogactors.bus.management import Management
 from fogactors.errors import QueueFull
 from fogactors.messages import Task
-from fogactors.tasks.client import Submitter
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
 from tests.integration import worker_tasks as tasks

@@ -15,10 +15,10 @@ import pytest
 
 from examples.kitt import fabrication, names
 from fogactors import EventBus, RPCClient
-from fogactors.app.settings import Settings, load
-from fogactors.app.settings_topology import topology_of
-from fogactors.app.topology import apply_topology
+from fogactors.config.settings import Settings, load
+from fogactors.config.topology import topology_of
 from fogactors.errors import NoSuchService
+from fogactors.ops.topology import apply_topology
 from fogactors.wire import Policy, fog_topology
 from fogactors.wire.work import declared_work
 from tests.integration.fog import Services, connected, until

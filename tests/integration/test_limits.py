@@ -11,7 +11,7 @@ from itertools import accumulate, pairwise
 import anyio
 import pytest
 
-from fogactors.coord.limits import PASS_AFTER_S
+from fogactors.store.limits import PASS_AFTER_S
 from tests.integration.fog import Command, Fog, until
 from tests.integration.test_service import Application, dead_letters, fog
 

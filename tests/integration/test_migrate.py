@@ -19,18 +19,18 @@ import pytest
 from msgspec import Raw
 from pamqp import commands
 
-from fogactors.app import migrate
-from fogactors.app.migrate import Moved, Step, take_step
-from fogactors.app.settings import Settings
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.embedded.routing import headers_key
-from fogactors.bus.server.messages import read_message
-from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.coord.flows import END, FlowHead, Node
+from fogactors.bus.embedded.server.messages import read_message
+from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, FogError
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
+from fogactors.ops import migrate
+from fogactors.ops.migrate import Moved, Step, take_step
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store.flows import END, FlowHead, Node
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import PARKED, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from fogactors.app.queues import Queues, read_queues
-from fogactors.app.settings import BusSettings, CoordSettings, Settings
 from fogactors.bus import Message
+from fogactors.config.settings import BusSettings, CoordSettings, Settings
+from fogactors.ops.queues import Queues, read_queues
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
 from tests.integration.fog import Services, connected, until
 

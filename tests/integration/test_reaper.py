@@ -20,8 +20,8 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.bus.base import Bus
-from fogactors.coord.redis import RedisCoord
 from fogactors.messages import DeadLetter, DeadLetterFate
+from fogactors.store.client import RedisCoord
 from fogactors.tasks.deadletter import FATE_TYPE, publish_letter
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import PARKED, TASK_DELIVERY_LIMIT

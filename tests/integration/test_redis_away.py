@@ -19,7 +19,7 @@ import redis
 import redis.asyncio
 from msgspec import Raw
 
-from fogactors.app.probe import ask
+from fogactors.ops.probe import ask
 from tests.integration.fog import DEADLINE_S, Fog, connected, submitting, until
 from tests.integration.page import free_port
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail

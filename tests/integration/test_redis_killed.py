@@ -11,7 +11,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus.amqp import AmqpBus
-from fogactors.tasks.client import Submitter
+from fogactors.tasks.client.submitter import Submitter
 from tests.images.conf import redis_manner
 from tests.integration.fog import Fog, connected, store, submitting, until
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail

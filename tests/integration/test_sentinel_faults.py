@@ -10,9 +10,7 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors.app.program import role_context
-from fogactors.app.remote import Remote
-from fogactors.app.settings import load
+from fogactors.config.settings import load
 from fogactors.core import (
     Actor,
     ActorExited,
@@ -24,8 +22,10 @@ from fogactors.core import (
     SupervisorSpec,
     walk,
 )
-from fogactors.roles import node_sentinel
+from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.roles.sentinel.state import ClusterSettled, StopTurn
+from fogactors.runtime.program import role_context
+from fogactors.runtime.remote import Remote
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 from tests.integration.brokers import Brokers

@@ -11,7 +11,7 @@ from uuid import uuid4
 import anyio
 import pytest
 
-from fogactors.tasks.handle import Handle
+from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.task import TaskDef
 from fogactors.testing import eventually
 from fogactors.wire.topology import DLQ

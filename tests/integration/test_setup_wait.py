@@ -8,10 +8,10 @@ from urllib.parse import quote
 import anyio
 import pytest
 
-from fogactors.app.remote import Remote
-from fogactors.app.settings import BusSettings, CoordSettings, Settings
-from fogactors.app.settings_topology import topology_of
+from fogactors.config.settings import BusSettings, CoordSettings, Settings
+from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, TopologyMismatch
+from fogactors.runtime.remote import Remote
 from tests.integration.fog import DEADLINE_S, apply_topology
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]

@@ -10,11 +10,11 @@ import anyio
 import pytest
 import redis
 
-from fogactors.app.problems import problems_of
-from fogactors.app.settings import BusSettings, CoordSettings, Settings
-from fogactors.app.status import read_facts
 from fogactors.bus import Message
+from fogactors.config.settings import BusSettings, CoordSettings, Settings
 from fogactors.messages import Beat
+from fogactors.ops.problems import problems_of
+from fogactors.ops.status import read_facts
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING, TASKS
 from tests.integration.fog import Fog, Services, apply_topology, connected, store, until
 from tests.integration.own import Own

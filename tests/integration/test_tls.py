@@ -12,8 +12,8 @@ from urllib.parse import quote
 import anyio
 import pytest
 
-from fogactors.coord.redis import RedisCoord
 from fogactors.errors import CoordError, CoordRefused
+from fogactors.store.client import RedisCoord
 from tests.integration.fog import Fog, Services, until
 from tests.integration.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.services import ServiceUnavailable, skip_or_fail

@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
 
 from fogactors import PermanentError, Service
-from fogactors.otel import instrument
+from fogactors.contrib.otel import instrument
 
 instrument()
 exporter = ConsoleSpanExporter(out=open(f"{os.getpid()}.spans", "w"), formatter=lambda span: span.to_json(None) + "\\n")

@@ -11,8 +11,8 @@ import anyio
 import psutil
 import pytest
 
-from fogactors.app.instance import Instance, running_instance
 from fogactors.messaging import RPCClient, RPCServer
+from fogactors.runtime.instance import Instance, running_instance
 from tests.app.test_cli import start, wait_line
 from tests.integration.fog import Services, submitting
 from tests.integration.test_delays import DAY_S, all_on_time, submit_many, submit_short

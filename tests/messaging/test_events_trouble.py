@@ -17,7 +17,7 @@ from fogactors.core import ActorExited, ActorStarted, ActorSystem, Events
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter
 from fogactors.messaging import Event, EventBus, EventDeadLettered, EventGroupFull, EventRetried, embedded_broker
-from fogactors.messaging.facts import log_event
+from fogactors.messaging.log_events import log_event
 from fogactors.tasks.replay import replay_of
 from fogactors.testing import EventRecorder
 from fogactors.wire import Binding, Policy, Queue, Topology, decode

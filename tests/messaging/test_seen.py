@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from fogactors.coord import MemoryCoord, MemoryStore
 from fogactors.messaging.seen import Seen
+from fogactors.store import MemoryCoord, MemoryStore
 from fogactors.testing import FakeClock
 
 pytestmark = pytest.mark.asyncio

@@ -11,10 +11,10 @@ import pytest
 from fogactors import EventBus, RPCClient, RPCServer
 from fogactors.core import ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused, BusUnavailable
-from fogactors.messaging.facts import EventDeadLettered, log_event
+from fogactors.messaging.log_events import EventDeadLettered, log_event
 from fogactors.observe.log import Log
 from fogactors.roles.heartbeat import LoopBlocked
-from fogactors.tasks.conversation import correlated
+from fogactors.tasks.correlation import correlated
 from fogactors.tasks.events import TaskEnded
 from fogactors.tasks.logs import add_ids
 from fogactors.testing import eventually

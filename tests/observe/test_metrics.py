@@ -13,8 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from fogactors.errors import ConfigError
 from fogactors.messages import ClusterFact, LaneTotals, NodeMetrics, ProcessTotals, Spread, TierLoad
 from fogactors.observe.metrics import serve_metrics
-from fogactors.roles.reports import Reports
-from fogactors.roles.totals import Totals
+from fogactors.roles.metrics.reports import Reports
+from fogactors.roles.metrics.totals import Totals
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 PAGE = Path(__file__).parents[2] / "docs/metrics.md"

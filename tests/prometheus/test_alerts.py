@@ -18,9 +18,9 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from fogactors.app.cli import app
+from fogactors.cli import app
 from fogactors.observe.metrics import ReportsCollector
-from fogactors.roles.reports import Reports
+from fogactors.roles.metrics.reports import Reports
 from tests.images.servers import running
 from tests.integration.fog import until
 from tests.integration.page import free_port

@@ -12,12 +12,12 @@ from typing import Any
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
-from fogactors.app.program import role_context
-from fogactors.app.services import Embedded
-from fogactors.app.settings import DEFAULT_USERS, ClusterSettings, Settings, UserSettings
 from fogactors.bus import MemoryBroker
+from fogactors.config.settings import DEFAULT_USERS, ClusterSettings, Settings, UserSettings
 from fogactors.core import ActorSystem, Backoff
-from fogactors.roles import node_sentinel
+from fogactors.roles.sentinel import tree as node_sentinel
+from fogactors.runtime.connect import Embedded
+from fogactors.runtime.program import role_context
 from fogactors.testing import EventRecorder
 from fogactors.wire import fog_topology
 

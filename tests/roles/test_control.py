@@ -10,13 +10,13 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.app.program import Program
-from fogactors.app.settings import Settings
 from fogactors.bus import MemoryBus, Message
+from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.errors import TaskCancelled
 from fogactors.messages import Command, Control, ControlReply
-from fogactors.tasks.client import Submitter
+from fogactors.runtime.program import Program
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskStarted
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task

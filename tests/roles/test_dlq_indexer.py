@@ -5,11 +5,11 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fogactors.bus import Message
-from fogactors.coord import MemoryCoord
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.messages import DeadLetter, DeadLetterFate
-from fogactors.roles import dlq_indexer
-from fogactors.roles.dlq_indexer import PREFETCH, LetterIndexAway, LetterIndexBehind, LetterRecordSkipped
+from fogactors.roles.dlq import indexer as dlq_indexer
+from fogactors.roles.dlq.indexer import PREFETCH, LetterIndexAway, LetterIndexBehind, LetterRecordSkipped
+from fogactors.store import MemoryCoord
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, publish_fate, publish_letter
 from fogactors.tasks.replay import DlqConfig, DlqPolicy, entry_of
 from fogactors.testing.kit import eventually

@@ -7,12 +7,12 @@ import pytest
 
 from fogactors.bus import MemoryBus, Message
 from fogactors.bus.embedded.channel import MemoryDelivery
-from fogactors.coord import MemoryCoord, MemoryStore
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
-from fogactors.roles import dlq_reaper
-from fogactors.roles.dlq_reaper import DLQReaper
+from fogactors.roles.dlq import reaper as dlq_reaper
+from fogactors.roles.dlq.reaper import DLQReaper
+from fogactors.store import MemoryCoord, MemoryStore
 from fogactors.tasks.deadletter import FATE_TYPE, publish_letter
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
 from fogactors.tasks.replay import DlqConfig, DlqPolicy

@@ -6,13 +6,13 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from fogactors.app.probe import ask
-from fogactors.app.program import Program
-from fogactors.app.settings import ProbeSettings, Settings
+from fogactors.config.settings import ProbeSettings, Settings
 from fogactors.core import ActorStarted, Events, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused
 from fogactors.observe.probe import probing
+from fogactors.ops.probe import ask
 from fogactors.roles.health import Health, StoreWatch, store_watch
+from fogactors.runtime.program import Program
 from fogactors.tasks.registry import Registry
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
@@ -30,7 +30,7 @@ async def test_readiness_follows_the_state_of_the_store(monkeypatch):
     monkeypatch.setattr("fogactors.roles.health.STORE_EVERY_S", 0.01)
     health = Health()
     async with any_fog(roles=()) as system:
-        from fogactors.coord import MemoryCoord
+        from fogactors.store import MemoryCoord
 
         await system.actors.start(store_watch(MemoryCoord(system.store), health))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")

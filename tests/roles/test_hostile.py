@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from fogactors.bus import Bus, Delivery, Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.coord import Coord, MemoryCoord
-from fogactors.coord.redis import RedisCoord
 from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
 from fogactors.messages import Control, DeadLetter, DeadLetterFate, NodeMetrics, Task, TaskResult
-from fogactors.roles.reports import MetricsConfig
+from fogactors.roles.metrics.reports import MetricsConfig
+from fogactors.store import Coord, MemoryCoord
+from fogactors.store.client import RedisCoord
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE
 from fogactors.testing.kit import Fog, fog

@@ -17,9 +17,9 @@ from fogactors.errors import StartFailed
 from fogactors.messages import PRIORITIES, NodeMetrics
 from fogactors.roles import HeartbeatConfig
 from fogactors.roles.heartbeat import HeartbeatLost
-from fogactors.roles.metrics_sink import ReportRefused
-from fogactors.roles.reporter import MetricsLost
-from fogactors.roles.reports import MetricsConfig
+from fogactors.roles.metrics.reporter import MetricsLost
+from fogactors.roles.metrics.reports import MetricsConfig
+from fogactors.roles.metrics.sink import ReportRefused
 from fogactors.tasks.events import DeadLetterStored, ResultUnrecorded
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
@@ -171,7 +171,7 @@ async def test_that_redis_is_away_is_a_figure():
 
 
 async def test_an_executor_that_does_not_answer_keeps_no_report_from_being_sent(monkeypatch):
-    monkeypatch.setattr("fogactors.roles.loads.LOAD_S", 0.05)
+    monkeypatch.setattr("fogactors.roles.metrics.loads.LOAD_S", 0.05)
     async with fog(("tier-executor",), serve=("light", "heavy")) as system:
         await system.actors.ref("fogactors").ask(StopChild("tier-executor-heavy"), timeout=5)
         last = await fresh(system)

@@ -11,12 +11,10 @@ from dataclasses import replace
 
 import pytest
 
-from fogactors.app.program import role_context
-from fogactors.app.services import Embedded
-from fogactors.app.settings import DEFAULT_USERS, ClusterSettings, Settings
 from fogactors.bus import MemoryBroker
+from fogactors.config.settings import DEFAULT_USERS, ClusterSettings, Settings
 from fogactors.core import ActorExited, SupervisorSpec, walk
-from fogactors.roles import node_sentinel
+from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.roles.sentinel.former import NotFormed, blank_lease
 from fogactors.roles.sentinel.state import (
     BrokerExited,
@@ -26,6 +24,8 @@ from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
 )
+from fogactors.runtime.connect import Embedded
+from fogactors.runtime.program import role_context
 from fogactors.testing.kit import eventually
 from fogactors.wire.access import TAG
 from tests.roles.sentinel_stage import A, B, C, running, stage

@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 
 from fogactors.messages import LaneTotals, NodeMetrics, ProcessTotals, Spread, TierLoad
-from fogactors.roles import reports
-from fogactors.roles.reports import Reports
+from fogactors.roles.metrics import reports
+from fogactors.roles.metrics.reports import Reports
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from fogactors.coord import CLUSTER_STOPPING
 from fogactors.roles.sentinel import stopping
 from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
     StopTurn,
 )
+from fogactors.store import CLUSTER_STOPPING
 from tests.roles.sentinel_stage import A, B, running, stage
 
 pytestmark = pytest.mark.asyncio

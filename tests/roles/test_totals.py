@@ -8,8 +8,8 @@ import pytest
 from fogactors.core import ActorExited, ActorStarted, Exit
 from fogactors.messages import PRIORITIES, TaskResult
 from fogactors.roles.heartbeat import HeartbeatLost, LoopBlocked
+from fogactors.roles.metrics.totals import BOUNDS_S, Totals
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
-from fogactors.roles.totals import BOUNDS_S, Totals
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,

@@ -10,15 +10,15 @@ from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff
 from fogactors.errors import BusUnavailable, NoTierFits, StartFailed
 from fogactors.roles import ROLES, up_tree
 from fogactors.roles.base import DRAIN_MARGIN_S
-from fogactors.roles.reports import MetricsConfig
+from fogactors.roles.metrics.reports import MetricsConfig
 from fogactors.testing import EventRecorder
 from tests.tasks.harness import fog
 
 
 def context():
-    from fogactors.app.program import role_context
-    from fogactors.app.services import Embedded
-    from fogactors.app.settings import Settings
+    from fogactors.config.settings import Settings
+    from fogactors.runtime.connect import Embedded
+    from fogactors.runtime.program import role_context
 
     return role_context(Settings(), Embedded(MemoryBroker()))
 

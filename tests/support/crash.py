@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, cast
 
 from fogactors.bus import Bus, Delivery
-from fogactors.coord import Coord
 from fogactors.errors import BusUnavailable, CoordUnavailable
+from fogactors.store import Coord
 
 When = Literal["before", "after"]
 """`before`: the call did not happen. `after`: it took effect, but its caller did not get the answer."""

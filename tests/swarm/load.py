@@ -19,12 +19,12 @@ from typing import Any
 
 import anyio
 
-from fogactors.app.program import Program
-from fogactors.app.settings import Settings, load
-from fogactors.coord.base import Coord
+from fogactors.config.settings import Settings, load
 from fogactors.errors import BusError, CoordError, FogError
 from fogactors.messages import PRIORITIES
-from fogactors.tasks.client import Handle, Submitter
+from fogactors.runtime.program import Program
+from fogactors.store.types import Coord
+from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.topology import task_queue
 from tests.swarm.ledger import Entry, Ledger, Refusals, balance, quantile, read

@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from fogactors.app.settings import CONSOLE_PORT
+from fogactors.config.settings import CONSOLE_PORT
 from swarm.env import PASSWORDS
 from tests.swarm.hosts import REGISTRY, Engine
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES, ROOT
@@ -39,7 +39,7 @@ WORKERS = {name: f"worker{1 + TASK_QUEUES.index(name) // 3}" for name in TASK_QU
 VHOST = quote("/fog", safe="")
 _MANAGEMENT = {"rabbitmq1": 15672, "rabbitmq2": 15673, "rabbitmq3": 15674}
 _DEPLOY_S = 300
-_TASKS = f"{LOAD_MODULES},fogactors.app.demo.work"
+_TASKS = f"{LOAD_MODULES},fogactors.demo.work"
 _ASK_S = 5
 _ENDED = ("Failed", "Shutdown", "Complete", "Rejected", "Orphaned", "Remove")
 

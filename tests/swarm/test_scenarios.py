@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fogactors.app.settings import Settings
+from fogactors.config.settings import Settings
 from tests.swarm import failover
 from tests.swarm.client import run_client
 from tests.swarm.failover import FIRST_CONFIRM, MASTER

@@ -2,9 +2,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from fogactors.roles import dlq_reaper
-from fogactors.tasks import client
-from fogactors.tasks.executor import actor, cancellations, loader, store
+from fogactors.roles.dlq import reaper as dlq_reaper
+from fogactors.store import breaker as store
+from fogactors.tasks.client import submitter as client
+from fogactors.tasks.executor import actor, cancellations, loader
 from tests.tasks import fog_tasks
 
 

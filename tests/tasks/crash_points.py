@@ -20,15 +20,15 @@ from typing import Any
 import anyio
 
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
-from fogactors.coord import MemoryCoord, MemoryStore
 from fogactors.core import ActorSystem, Events
 from fogactors.errors import CoordUnavailable
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles import ROLES, RoleContext
+from fogactors.store import MemoryCoord, MemoryStore
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.replay import DlqConfig
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire import decode, fog_topology

@@ -15,9 +15,9 @@ import anyio
 import msgspec
 
 from fogactors.bus import Message
-from fogactors.coord import MemoryCoord
 from fogactors.errors import QueueFull
 from fogactors.messages import Control, Task, TaskResult
+from fogactors.store import MemoryCoord
 from fogactors.tasks.replay import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import encode

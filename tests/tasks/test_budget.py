@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.app.container import memory_limit_mb, task_memory_mb
-from fogactors.app.program import Program
-from fogactors.app.settings import Settings, load
+from fogactors.config.container import memory_limit_mb, task_memory_mb
+from fogactors.config.settings import Settings, load
 from fogactors.errors import ConfigError
-from fogactors.tasks.budget import Claimant, MemoryBudget
+from fogactors.runtime.program import Program
+from fogactors.tasks.executor.budget import Claimant, MemoryBudget
 
 TOTAL = 1536
 

@@ -9,14 +9,14 @@ import psutil
 import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
-from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.coord.letters import ParkedLetter
 from fogactors.core import ActorStarted
 from fogactors.errors import BusUnavailable, CoordRefused, CoordUnavailable, TaskCancelled
 from fogactors.messages import DeadLetterFate, TaskResult
-from fogactors.tasks.client import Submitter
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store.dlq import ParkedLetter
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.tracker import THREAD, Cancellation, Tracker, Whereabouts
 from fogactors.tasks.events import TaskEnded, TaskStarted
-from fogactors.tasks.tracker import THREAD, Cancellation, Tracker, Whereabouts
 from fogactors.testing import eventually
 from fogactors.wire import fog_topology
 from tests.tasks import fog_tasks as tasks

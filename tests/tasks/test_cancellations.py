@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 
-from fogactors.coord import MemoryCoord
 from fogactors.core import ActorStarted
 from fogactors.errors import CoordUnavailable
 from fogactors.messages import Task, TaskResult
+from fogactors.store import MemoryCoord
 from fogactors.tasks.events import DuplicateResult, TaskEnded
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations

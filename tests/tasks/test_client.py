@@ -8,7 +8,6 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.coord import Clock, MemoryCoord, MemoryStore
 from fogactors.errors import (
     BusUnavailable,
     NoTierFits,
@@ -23,13 +22,14 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.messages import ErrorInfo, Task, TaskResult
-from fogactors.tasks import client
-from fogactors.tasks.client import Submitter
-from fogactors.tasks.handle import Handle
+from fogactors.store import Clock, MemoryCoord, MemoryStore
+from fogactors.tasks.client import submitter as client
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.tracker import Cancellation, Whereabouts
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.tracker import Cancellation, Whereabouts
 from fogactors.testing.kit import TIERS, eventually
 from fogactors.wire import decode, encode, fog_topology
 from tests.tasks import fog_tasks as tasks

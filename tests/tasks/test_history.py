@@ -5,14 +5,14 @@ from datetime import UTC, datetime
 import pytest
 from msgspec import Raw
 
-from fogactors.app.program import Program
-from fogactors.app.settings import Settings
 from fogactors.bus import Message
-from fogactors.coord import MemoryCoord, MemoryStore
+from fogactors.config.settings import Settings
 from fogactors.errors import ChildCrashed, CoordUnavailable
 from fogactors.journal import Journal
 from fogactors.messages import Task
-from fogactors.tasks.client import Submitter
+from fogactors.runtime.program import Program
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
 from fogactors.wire.topology import DLX
 from tests.coord.test_contract_history import chunks_in

@@ -4,11 +4,11 @@ import anyio
 import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
-from fogactors.coord import MemoryCoord, MemoryStore
 from fogactors.errors import BusUnavailable, CoordUnavailable, QueueFull, TaskDefinitionError
 from fogactors.messages import Task
-from fogactors.tasks import idempotency
-from fogactors.tasks.client import Submitter
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.tasks.client import idempotency
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskEnded
 from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.tiers import Tiers

@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
-from fogactors.tasks import isolation
-from fogactors.tasks.frames import Done, Failed, Outcome, Skipped
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process import pool as isolation
+from fogactors.tasks.process.frames import Done, Failed, Outcome, Skipped
+from fogactors.tasks.process.pool import ProcessPool
 
 pytestmark = pytest.mark.anyio
 
@@ -282,7 +282,7 @@ async def test_children_end_with_a_killed_parent(tmp_path: Path) -> None:
     note = tmp_path / "note"
     args = msgspec.json.encode({"note": note.as_posix()})
     script = (
-        "import anyio\nfrom fogactors.tasks.isolation import ProcessPool\n"
+        "import anyio\nfrom fogactors.tasks.process.pool import ProcessPool\n"
         f"anyio.run(lambda: ProcessPool(1).run({SAMPLES!r}, '{SAMPLES}.stay', {args!r}, timeout=None))"
     )
     parent = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT)  # noqa: ASYNC220

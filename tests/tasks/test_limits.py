@@ -9,10 +9,10 @@ import anyio
 import pytest
 
 from fogactors import Service
-from fogactors.app.queues import set_paused
-from fogactors.coord import MemoryCoord
-from fogactors.coord.limits import Permit, Wait
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
+from fogactors.ops.queues import set_paused
+from fogactors.store import MemoryCoord
+from fogactors.store.limits import Permit, Wait
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -140,7 +140,7 @@ async def test_waiting_counts_no_attempt_and_a_failed_attempt_frees_its_permit()
 
 
 async def test_a_cancelled_task_leaves_the_waiting_list(monkeypatch):
-    monkeypatch.setattr("fogactors.coord.limits.PASS_AFTER_S", 3600)
+    monkeypatch.setattr("fogactors.store.limits.PASS_AFTER_S", 3600)
     shop = Shop(at_once=1)
     async with shop.testing():
         first, second, third = await shop.submit(3)

@@ -15,12 +15,12 @@ import pytest
 
 from fogactors.errors import MemoryLimitExceeded
 from fogactors.messages import Task
-from fogactors.tasks import memory
 from fogactors.tasks.executor.attempt import Attempt, GaveUp, Outcome, TryAgain
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.threads import ThreadPool
-from fogactors.tasks.frames import Done
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process import memory
+from fogactors.tasks.process.frames import Done
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import TaskDef
 from tests.tasks import memory_tasks as tasks
 from tests.tasks.test_isolation import both_loops, dead, wait_until

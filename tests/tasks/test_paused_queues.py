@@ -2,10 +2,10 @@
 
 import pytest
 
-from fogactors.app.queues import set_paused
-from fogactors.coord import MemoryCoord, MemoryStore
-from fogactors.coord.base import PAUSED_QUEUES
 from fogactors.journal import Journal
+from fogactors.ops.queues import set_paused
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store.types import PAUSED_QUEUES
 from fogactors.tasks.commands import CommandClient
 from fogactors.testing.kit import eventually
 from tests.tasks.fog_tasks import add

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fogactors.tasks.budget import MemoryBudget
+from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.policy import sources
 from fogactors.tasks.executor.run_queue import RunQueue
 from fogactors.tasks.tiers import Amount, Tier, Tiers

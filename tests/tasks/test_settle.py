@@ -5,12 +5,12 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 
-from fogactors.coord import MemoryCoord, MemoryStore
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.messages import Task, TaskResult
+from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import breaker as store
 from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLettered, TaskEnded
-from fogactors.tasks.executor import store
 from fogactors.tasks.executor.settle import announce
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import RESULTS

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from fogactors.bus.base import Death
-from fogactors.coord import Clock
 from fogactors.messages import Task
+from fogactors.store import Clock
 from fogactors.tasks.executor.admission import early_by, too_late
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)

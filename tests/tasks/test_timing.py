@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from fogactors.coord.schedules import Timing
+from fogactors.store.schedules import Timing
 from fogactors.tasks.schedules.timing import COUNT_LIMIT, due_since, due_times, next_due
 
 MINUTE, DAY = timedelta(minutes=1), timedelta(days=1)

@@ -9,13 +9,13 @@ import anyio
 import pytest
 
 from fogactors import QueueTask, TaskQueue
-from fogactors.coord import MemoryCoord
 from fogactors.errors import ResultTimeout
 from fogactors.messages import TaskResult
+from fogactors.store import MemoryCoord
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.admission import SUSPECT_AFTER
-from fogactors.tasks.place import Place
 from fogactors.tasks.registry import Registry
+from fogactors.tasks.slot import Place
 from fogactors.tasks.task import task
 from fogactors.testing.kit import Fog
 from fogactors.testing.kit import fog as any_fog

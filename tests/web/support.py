@@ -11,9 +11,9 @@ from pathlib import Path
 import httpx2
 from playwright.async_api import async_playwright, expect
 
-from fogactors.app.program import tiers_of
-from fogactors.app.settings import Settings
-from fogactors.tasks.client import Submitter
+from fogactors.config.settings import Settings
+from fogactors.runtime.program import tiers_of
+from fogactors.tasks.client.submitter import Submitter
 from tests.integration.fog import DEADLINE_S, connected, store, until
 from tests.integration.page import free_port
 from tests.services import ServiceUnavailable, skip_or_fail

@@ -16,14 +16,14 @@ import pytest
 import pytest_asyncio
 from msgspec import Raw
 
-from fogactors.app.instance import Instance
-from fogactors.app.web.actions import ACTIONS
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.listener import MAX_PENDING
 from fogactors.messages import Beat, ClusterChange, Task
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
+from fogactors.runtime.instance import Instance
 from fogactors.tasks.history import HistoryWriter
+from fogactors.web.actions import ACTIONS
 from fogactors.wire import encode
 from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
 from tests.coord.beats import write_beat

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from fogactors.app.web.formats import indented
-from fogactors.app.web.hiding import Hider
-from fogactors.app.web.index import Index, TaskFilter
-from fogactors.coord.history import Page
 from fogactors.messages import ErrorInfo
+from fogactors.store.history import Page
 from fogactors.tasks.history import Record
+from fogactors.web.formats import indented
+from fogactors.web.hiding import Hider
+from fogactors.web.index import Index, TaskFilter
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()
 POSITION = int(NOW * 1e6)

@@ -1,4 +1,4 @@
-"""A broker inside the process, for `fogactors.bus.memory.MemoryBus`."""
+"""A broker inside the process, for `fogactors.bus.embedded.client.MemoryBus`."""
 
 from fogactors.bus.embedded.broker import MemoryBroker, QueueDepth
 from fogactors.bus.embedded.faults import Faults

@@ -1,1 +1,1 @@
-"""The parts of `node-sentinel`, one actor a file; `fogactors.roles.node_sentinel` puts them together."""
+"""The parts of `node-sentinel`, one actor a file; `fogactors.roles.sentinel.tree` puts them together."""

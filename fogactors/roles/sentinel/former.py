@@ -14,7 +14,6 @@ from fogactors.cluster.ctl import CtlFailed, Status
 from fogactors.cluster.look import look_at, reach
 from fogactors.cluster.recover import recover
 from fogactors.cluster.server import place_cookie, place_names
-from fogactors.coord.base import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 from fogactors.core import StopRequested
 from fogactors.errors import CoordError, FogError
 from fogactors.roles.sentinel.incarnation import Incarnations
@@ -28,6 +27,7 @@ from fogactors.roles.sentinel.state import (
     StaleData,
     first_of,
 )
+from fogactors.store.types import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 PACE_S: Final = 1.0

@@ -10,10 +10,10 @@ from typing import Final
 
 import anyio
 
-from fogactors.coord import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.core import Exit
 from fogactors.errors import CoordError, LeaseLost
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState, StoreAway
+from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
 STORE_S: Final = 5.0
 AGAIN_S: Final = 1.0

@@ -19,9 +19,9 @@ from fogactors.cluster.ctl import Ctl, Status
 from fogactors.cluster.data import DataDir
 from fogactors.cluster.plan import majority
 from fogactors.cluster.server import ServerProcess
-from fogactors.coord.base import Coord, Lease
 from fogactors.core import Actor, StopRequested
 from fogactors.messages import ClusterChange, ClusterFact
+from fogactors.store.types import Coord, Lease
 
 
 class _NodeEvent(Struct, frozen=True, kw_only=True):

@@ -9,10 +9,10 @@ from typing import Final
 import anyio
 
 from fogactors.cluster.ctl import CtlFailed
-from fogactors.coord import CLUSTER_STOPPING
 from fogactors.core import Exit, StopRequested
 from fogactors.errors import CoordError
 from fogactors.roles.sentinel.state import BrokerExited, SentinelActor, StopTurn, first_of
+from fogactors.store import CLUSTER_STOPPING
 
 STORE_S: Final = 5.0
 TURN_S: Final = 1.0

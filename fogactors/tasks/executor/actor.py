@@ -19,12 +19,12 @@ from anyio.abc import TaskGroup
 
 from fogactors.bus.base import Bus, Delivery
 from fogactors.calls import error_info, is_json
-from fogactors.coord.base import PAUSED_QUEUES, Coord
-from fogactors.coord.flows import FLOW
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import Task
-from fogactors.tasks.budget import MemoryBudget
+from fogactors.store.breaker import Store
+from fogactors.store.flows import FLOW
+from fogactors.store.types import PAUSED_QUEUES, Coord
 from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
 from fogactors.tasks.executor.admission import (
     Admission,
@@ -49,9 +49,11 @@ from fogactors.tasks.executor.attempt import (
     Succeeded,
     error_of,
 )
+from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
+from fogactors.tasks.executor.inspection import MOST_RUNNING, Inspection, machine
 from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
@@ -59,19 +61,17 @@ from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
 from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_delayed
-from fogactors.tasks.executor.store import Store
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
-from fogactors.tasks.inspection import MOST_RUNNING, Inspection, machine
-from fogactors.tasks.isolation import ProcessPool
 from fogactors.tasks.limits import Limit
-from fogactors.tasks.place import Place, current
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import Cancel, GetLoad, Inspect, Pause, PauseState, Refresh, Resume, TaskWhere, Where
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TierRoutes
+from fogactors.tasks.slot import Place, current
 from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_far

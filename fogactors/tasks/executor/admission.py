@@ -9,8 +9,6 @@ from msgspec import Struct
 
 from fogactors.bus.base import Delivery
 from fogactors.calls import brief, error_info
-from fogactors.coord.clock import SKEW_TOLD_S, Clock, skew_text
-from fogactors.coord.flows import FLOW
 from fogactors.errors import (
     MessageTooLarge,
     TaskDefinitionError,
@@ -20,6 +18,8 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.messages import DeadLetter, Reason, Task
+from fogactors.store.clock import SKEW_TOLD_S, Clock, skew_text
+from fogactors.store.flows import FLOW
 from fogactors.tasks.deadletter import DIED, from_delivery, of_task
 from fogactors.tasks.events import TaskRefused
 from fogactors.tasks.executor.attempt import GaveUp

@@ -29,10 +29,10 @@ from fogactors.errors import (
 )
 from fogactors.messages import ErrorInfo, Reason, Task
 from fogactors.tasks.context import About
-from fogactors.tasks.conversation import join
+from fogactors.tasks.correlation import join
 from fogactors.tasks.executor.jobs import Job, TimeLimits
-from fogactors.tasks.frames import Done, Failed, Mismatched, Skipped
-from fogactors.tasks.isolation import ProcessPool
+from fogactors.tasks.process.frames import Done, Failed, Mismatched, Skipped
+from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.thread_scope import ThreadScope

@@ -12,9 +12,9 @@ from typing import Final
 
 import anyio
 
-from fogactors.coord.base import Coord
 from fogactors.errors import CoordError, WireError
 from fogactors.messages import Task
+from fogactors.store.types import Coord
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from fogactors.bus.base import MAX_BODY
-from fogactors.coord.base import RESULT_TTL_S
-from fogactors.coord.steps import STEP_TTL_S
+from fogactors.store.steps import STEP_TTL_S
+from fogactors.store.types import RESULT_TTL_S
 from fogactors.tasks.limits import LEASE_S
 from fogactors.tasks.routes import Routes
 from fogactors.tasks.tiers import Tiers

@@ -12,12 +12,12 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
-from fogactors.coord.flows import ResultPage, node_of
 from fogactors.errors import CoordError, CoordUnavailable, TaskResultError, WireError
 from fogactors.messages import Task
+from fogactors.store.breaker import ASK_AGAIN_S, Store
+from fogactors.store.flows import ResultPage, node_of
 from fogactors.tasks.executor.attempt import Cancelled, GaveUp, NotRun
 from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.executor.store import ASK_AGAIN_S, Store
 from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import current_results, paged_type, read_items, read_value
 from fogactors.tasks.task import TaskDef

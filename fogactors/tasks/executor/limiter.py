@@ -23,9 +23,9 @@ from uuid import uuid4
 
 import anyio
 
-from fogactors.coord.base import Coord
-from fogactors.coord.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
 from fogactors.errors import CoordError, CoordUnavailable, TaskArgumentError
+from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
+from fogactors.store.types import Coord
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import Held, event_fields

@@ -12,8 +12,8 @@ from datetime import datetime, timedelta
 from itertools import islice
 
 from fogactors.messages import Count
-from fogactors.tasks.budget import Claimant
 from fogactors.tasks.context import progress_of
+from fogactors.tasks.executor.budget import Claimant
 from fogactors.tasks.executor.policy import Source, Turn, choose, sources
 from fogactors.tasks.executor.settle import Held
 from fogactors.tasks.requests import TaskWhere

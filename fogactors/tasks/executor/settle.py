@@ -24,9 +24,10 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.calls import brief, error_info
-from fogactors.coord.base import UNCOUNTED, AttemptStart, Recorded
 from fogactors.errors import BusError, WorkerLost
 from fogactors.messages import DeadLetter, ErrorInfo, Task, TaskResult, TaskState
+from fogactors.store.breaker import Store
+from fogactors.store.types import UNCOUNTED, AttemptStart, Recorded
 from fogactors.tasks.deadletter import DIED, of_task, publish_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -39,7 +40,6 @@ from fogactors.tasks.events import (
 from fogactors.tasks.executor.attempt import Cancelled, Crashed, GaveUp, Mismatch, NotRun, Succeeded, TryAgain
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.policy import Source
-from fogactors.tasks.executor.store import Store
 from fogactors.tasks.history import HistoryWriter, State
 from fogactors.tasks.retry import MAX_DELAY_S, step_for, told_traceback
 from fogactors.tasks.tiers import Amount

@@ -23,10 +23,10 @@ from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import error_info
-from fogactors.coord.base import Coord
-from fogactors.coord.flows import START, FlowHead, ReadyStep
 from fogactors.errors import BusError, FogError, MessageTooLarge, WireError
 from fogactors.messages import ErrorInfo, Task, TaskResult
+from fogactors.store.flows import START, FlowHead, ReadyStep
+from fogactors.store.types import Coord
 from fogactors.tasks.events import FlowDelayed
 from fogactors.tasks.flows.results import error_of
 from fogactors.tasks.history import HistoryWriter

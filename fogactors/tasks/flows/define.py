@@ -10,8 +10,8 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
 
 from fogactors.calls import from_json
-from fogactors.coord.flows import END, START, Node
 from fogactors.errors import FlowDefinitionError
+from fogactors.store.flows import END, START, Node
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.fit import fits, type_name
 from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows

@@ -7,10 +7,10 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec import Raw
 
-from fogactors.coord.flows import START, FlowStore, ResultPage, StepStatus
 from fogactors.messages import TaskResult
+from fogactors.store.flows import START, FlowStore, ResultPage, StepStatus
+from fogactors.tasks.client.handle import FollowsTasks, Handle
 from fogactors.tasks.flows.results import read_value
-from fogactors.tasks.handle import FollowsTasks, Handle
 
 R = TypeVar("R")
 T = TypeVar("T")

@@ -9,9 +9,9 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 from msgspec import Raw, Struct
 
 from fogactors.calls import to_json
-from fogactors.coord.flows import START, ResultPage
 from fogactors.errors import TaskResultError
 from fogactors.messages import ErrorInfo, TaskResult
+from fogactors.store.flows import START, ResultPage
 
 T = TypeVar("T")
 

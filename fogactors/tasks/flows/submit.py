@@ -12,10 +12,10 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info
-from fogactors.coord.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
 from fogactors.errors import CoordError, MessageTooLarge
 from fogactors.messages import Task
-from fogactors.tasks.conversation import causation_id, correlation_id
+from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
+from fogactors.tasks.correlation import causation_id, correlation_id
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows

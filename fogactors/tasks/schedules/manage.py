@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 
 from msgspec import Raw, Struct
 
-from fogactors.coord.base import Coord
-from fogactors.coord.schedules import Definition, Run, Schedule
 from fogactors.errors import CoordUnavailable, ScheduleError, WireError
+from fogactors.store.schedules import Definition, Run, Schedule
+from fogactors.store.types import Coord
 from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 

@@ -18,8 +18,8 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.coord.schedules import Definition, Run, Schedule
 from fogactors.messages import TaskState
+from fogactors.store.schedules import Definition, Run, Schedule
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60

@@ -19,12 +19,12 @@ import anyio
 from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
-from fogactors.coord.base import PAUSED_QUEUES, RESULT_TTL_S, Coord
-from fogactors.coord.schedules import Definition, Schedule, Template
 from fogactors.core import Actor, StopRequested
 from fogactors.errors import CoordError, FogError, NoTierFits
 from fogactors.messages import TaskResult
-from fogactors.tasks.client import Submitter
+from fogactors.store.schedules import Definition, Schedule, Template
+from fogactors.store.types import PAUSED_QUEUES, RESULT_TTL_S, Coord
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import tell_cancelled
 from fogactors.tasks.events import TaskEnded
 from fogactors.tasks.schedules import rules

@@ -22,8 +22,8 @@ from cronsim import CronSim, CronSimError
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
-from fogactors.coord.schedules import Missed, Overlap, Timing
 from fogactors.errors import ScheduleError
+from fogactors.store.schedules import Missed, Overlap, Timing
 from fogactors.tasks.times import utc_now
 
 UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}

@@ -16,9 +16,9 @@ import anyio
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
+from fogactors.blocking.loop import current
 from fogactors.bus.management import Management
 from fogactors.messaging import embedded_broker
-from fogactors.messaging.blocking.loop import current
 from fogactors.wire import Queue, Topology
 from tests.integration.conftest import services, shared_services
 from tests.integration.fog import Services, connected

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 import pytest
 from pika import BasicProperties
 
-from fogactors.errors import CallTimeout, ConfigError, QueueMissing, Unroutable
-from fogactors.messaging.blocking import (
+from fogactors.blocking import (
     Event,
     EventBus,
     MessageQueueClient,
@@ -18,6 +17,7 @@ from fogactors.messaging.blocking import (
     TaskQueue,
     TaskStatus,
 )
+from fogactors.errors import CallTimeout, ConfigError, QueueMissing, Unroutable
 from tests.messaging.blocking.support import DEADLINE_S, Heard, Worker, eventually, word
 
 
@@ -123,7 +123,7 @@ def test_call_without_a_server_raises_timeout_error(name):
 
 
 def test_prefetch_count_limits_concurrent_requests(place, name, monkeypatch):
-    monkeypatch.setattr("fogactors.messaging.blocking.compat.wrappers.SERVER_START_S", DEADLINE_S)
+    monkeypatch.setattr("fogactors.blocking.compat.wrappers.SERVER_START_S", DEADLINE_S)
     started, released = Heard(), Heard()
 
     def handler(request):

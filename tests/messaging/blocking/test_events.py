@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from fogactors import RetryPolicy
+from fogactors.blocking import Event, EventBus, correlated, correlation_id
 from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, WireError
-from fogactors.messaging.blocking import Event, EventBus, correlated, correlation_id
 from fogactors.wire import Policy, Queue
 
 from .conftest import Place

@@ -12,11 +12,11 @@ from typing import Any
 import anyio.to_thread
 import pytest
 
+from fogactors.blocking import EventBus, RPCClient, RPCServer, TaskQueue
+from fogactors.blocking.facade import Wait
+from fogactors.blocking.loop import Loop, current
+from fogactors.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
-from fogactors.messaging.blocking import EventBus, RPCClient, RPCServer, TaskQueue
-from fogactors.messaging.blocking.face import Wait
-from fogactors.messaging.blocking.loop import Loop, current
-from fogactors.messaging.blocking.program import broker_url
 
 from .conftest import Place
 from .support import Heard, Worker, assert_one_line, eventually, word

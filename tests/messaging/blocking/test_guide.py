@@ -8,14 +8,14 @@ import signal
 import pytest
 from pika import BasicProperties
 
-from fogactors.messaging.blocking import EventBus, TaskQueue
+from fogactors.blocking import EventBus, TaskQueue
 from tests.integration.fog import Services
 from tests.messaging.blocking.programs import Program, Programs
 
 pytestmark = pytest.mark.services
 
 AUDIT = """
-    from fogactors.messaging.blocking import EventBus
+    from fogactors.blocking import EventBus
 
     def log_fabrication_event(event):
         print(f"Audit: {event.event_type} at {event.timestamp}", flush=True)
@@ -28,7 +28,7 @@ AUDIT = """
 """
 
 NOTIFY = """
-    from fogactors.messaging.blocking import EventBus
+    from fogactors.blocking import EventBus
 
     def notify_user(event):
         if event.event_type == "fabrication.print.completed":
@@ -43,7 +43,7 @@ NOTIFY = """
 
 PUBLISH = """
     from datetime import datetime
-    from fogactors.messaging.blocking import EventBus
+    from fogactors.blocking import EventBus
 
     bus = EventBus({url!r}, source="fabrication-service")
     bus.connect()
@@ -57,7 +57,7 @@ PUBLISH = """
 """
 
 SUBMIT = """
-    from fogactors.messaging.blocking import TaskQueue
+    from fogactors.blocking import TaskQueue
 
     queue = TaskQueue({url!r}, "research.tasks")
     queue.connect()
@@ -71,7 +71,7 @@ SUBMIT = """
 
 WORK = """
     import time
-    from fogactors.messaging.blocking import TaskQueue
+    from fogactors.blocking import TaskQueue
 
     def process_research(task):
         print(f"Processing research task: {task.task_id}", flush=True)
@@ -85,7 +85,7 @@ WORK = """
 """
 
 SERVE = """
-    from fogactors.messaging.blocking import RPCServer
+    from fogactors.blocking import RPCServer
 
     def estimate_print_cost(request):
         grams = request["volume_cm3"] * {"pla_black_esun": 1.24}[request["material_id"]]
@@ -99,7 +99,7 @@ SERVE = """
 """
 
 CALL = """
-    from fogactors.messaging.blocking import RPCClient
+    from fogactors.blocking import RPCClient
 
     client = RPCClient({url!r})
     client.connect()

@@ -11,7 +11,7 @@ from .programs import Programs
 
 CONSUMER = """
     import time
-    from fogactors.messaging.blocking import EventBus
+    from fogactors.blocking import EventBus
 
     def handle(event):
         print("begun", flush=True)
@@ -29,7 +29,7 @@ CONSUMER = """
 SERVER = """
     import threading, time
     from fogactors.errors import NoSuchService
-    from fogactors.messaging.blocking import RPCClient, RPCServer
+    from fogactors.blocking import RPCClient, RPCServer
 
     def handle(request):
         print("begun", flush=True)
@@ -97,7 +97,7 @@ def test_a_second_signal_ends_it_at_once(programs: Programs, number: signal.Sign
 
 DEDENTED_LONG = """
 import time
-from fogactors.messaging.blocking import EventBus
+from fogactors.blocking import EventBus
 
 def handle(event):
     print("begun", flush=True)
@@ -124,7 +124,7 @@ def test_a_program_without_disconnect_ends_after_its_handlers(programs: Programs
     started = programs.start(
         """
         import threading, time
-        from fogactors.messaging.blocking import EventBus, RPCClient
+        from fogactors.blocking import EventBus, RPCClient
 
         entered = threading.Event()
 
@@ -150,7 +150,7 @@ def test_a_wait_in_another_thread_ends_with_the_main_one(programs: Programs):
     started = programs.start(
         """
         import threading
-        from fogactors.messaging.blocking import EventBus
+        from fogactors.blocking import EventBus
 
         bus = EventBus("memory://", source="audit-service")
         bus.connect()
@@ -166,7 +166,7 @@ def test_a_forked_process_has_a_connection_of_its_own(programs: Programs):
     started = programs.start(
         """
         import gc, os, sys, threading
-        from fogactors.messaging.blocking import EventBus
+        from fogactors.blocking import EventBus
 
         heard = threading.Event()
         bus = EventBus("memory://", source="shop")
@@ -202,7 +202,7 @@ def test_signals_end_a_process_that_a_handler_forked(programs: Programs):
     started = programs.start(
         """
         import os, signal, time
-        from fogactors.messaging.blocking import EventBus
+        from fogactors.blocking import EventBus
 
         def handle(event):
             reads, writes = os.pipe()
@@ -232,8 +232,8 @@ def test_calls_end_when_the_loops_thread_dies_and_connect_starts_a_new_one(progr
         import asyncio, threading, time
         import anyio
         from fogactors.errors import BusUnavailable
-        from fogactors.messaging.blocking import EventBus, RPCServer
-        from fogactors.messaging.blocking.loop import current
+        from fogactors.blocking import EventBus, RPCServer
+        from fogactors.blocking.loop import current
 
         def die():
             raise SystemExit("as a test asked")
@@ -288,7 +288,7 @@ def test_calls_end_when_the_loops_thread_dies_and_connect_starts_a_new_one(progr
 RUN = """
     import sys
     from fogactors.errors import *
-    from fogactors.messaging.blocking import EventBus, run
+    from fogactors.blocking import EventBus, run
 
     def main():
         {body}

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from fogactors.blocking import RPCClient, RPCServer, correlated, correlation_id
 from fogactors.errors import (
     BusUnavailable,
     CallLost,
@@ -20,7 +21,6 @@ from fogactors.errors import (
     QueueFull,
     RemoteError,
 )
-from fogactors.messaging.blocking import RPCClient, RPCServer, correlated, correlation_id
 from fogactors.wire import Policy, Queue
 
 from .conftest import Place

@@ -12,6 +12,16 @@ from typing import Any
 
 import pytest
 
+from fogactors.blocking import (
+    EventBus,
+    Handle,
+    PermanentError,
+    QueueTask,
+    RetryableError,
+    TaskQueue,
+    correlated,
+    correlation_id,
+)
 from fogactors.errors import (
     BusUnavailable,
     ConfigError,
@@ -24,16 +34,6 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messaging import TaskQueue as AsyncTaskQueue
-from fogactors.messaging.blocking import (
-    EventBus,
-    Handle,
-    PermanentError,
-    QueueTask,
-    RetryableError,
-    TaskQueue,
-    correlated,
-    correlation_id,
-)
 from fogactors.wire import Policy, Queue
 
 from .conftest import Place

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from fogactors import RetryPolicy
+from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import BusUnavailable, CallLost, CallTimeout, NoSuchService
 from fogactors.messaging import subscriber
-from fogactors.messaging.blocking import Event, EventBus, RPCClient, RPCServer
 
 from .conftest import Place
 from .support import Heard, Worker, eventually, word

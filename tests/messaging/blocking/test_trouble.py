@@ -16,8 +16,8 @@ import anyio
 import pytest
 
 import fogactors.bus.amqp
+from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import AccessRefused, BusUnavailable, FogError
-from fogactors.messaging.blocking import Event, EventBus, RPCClient, RPCServer
 from tests.integration.fog import Services
 from tests.integration.own import Own
 
@@ -190,7 +190,7 @@ def _answers(client: RPCClient, service: str) -> bool:
 
 CONSUMER = """
     import sys, time
-    from fogactors.messaging.blocking import EventBus, run
+    from fogactors.blocking import EventBus, run
 
     def handle(event):
         print("begun", event.data, flush=True)
@@ -268,7 +268,7 @@ def test_the_environment_says_where_the_broker_is(services: Services, programs: 
     name, _, password = user.partition(":")
     program = programs.start(
         """
-        from fogactors.messaging.blocking import EventBus
+        from fogactors.blocking import EventBus
         with EventBus() as bus:
             print(bus.publish("a.b", {"x": 1}).source)
         """,

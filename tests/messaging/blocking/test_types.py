@@ -21,7 +21,7 @@ from fogactors import EventBus as AsyncEventBus
 from fogactors import RPCClient as AsyncRPCClient
 from fogactors import TaskQueue as AsyncTaskQueue
 from fogactors.errors import BusUnavailable, RemoteError
-from fogactors.messaging.blocking import (
+from fogactors.blocking import (
     Event,
     EventBus,
     PermanentError,

@@ -1,1 +1,0 @@
-"""The program: settings, boot and the command."""

@@ -1,0 +1,38 @@
+"""Events, task queues and remote calls without `await`: plain functions, threads, and methods that block.
+
+The asynchronous classes of the same names do the work, in an event loop in a thread of its own. See docs/messaging.md.
+"""
+
+from fogactors.blocking.compat.client import MessageQueueClient
+from fogactors.blocking.compat.wrappers import EventBus, RPCClient, RPCServer, TaskQueue
+from fogactors.blocking.events import Subscription
+from fogactors.blocking.handle import Handle
+from fogactors.blocking.program import run
+from fogactors.messaging.compat import Task, TaskStatus
+from fogactors.messaging.event import Event
+from fogactors.messaging.taskqueue import QueueTask
+from fogactors.tasks.correlation import correlated, correlation_id
+from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
+
+__all__ = [
+    "Event",
+    "EventBus",
+    "Handle",
+    "PermanentError",
+    "QueueTask",
+    "RPCClient",
+    "RPCServer",
+    "Retry",
+    "RetryPolicy",
+    "RetryableError",
+    "Skip",
+    "Subscription",
+    "TaskQueue",
+    "correlated",
+    "correlation_id",
+    "run",
+    # For programs written for the older messaging library.
+    "MessageQueueClient",
+    "Task",
+    "TaskStatus",
+]

@@ -1,0 +1,400 @@
+"""`MessageQueueClient`: direct access to exchanges and queues, with pika-style consumer callbacks."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import count
+from queue import Empty, SimpleQueue
+from types import SimpleNamespace
+from typing import Any, Final, Self, TypeVar
+from uuid import uuid4
+
+from msgspec import Raw
+
+from fogactors import messages
+from fogactors.blocking.events import check_durable
+from fogactors.blocking.facade import LOOK_S, Face
+from fogactors.blocking.program import broker_url, program_name
+from fogactors.bus.base import Bus, Delivery, Message
+from fogactors.bus.consuming import ConsumerActor
+from fogactors.core import ChildSpec
+from fogactors.core.signals import stopped_by_signals
+from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable
+from fogactors.messaging.event import check_event_type
+from fogactors.messaging.session import Session
+from fogactors.messaging.taskqueue import TASK_RETRY, check_task_type
+from fogactors.wire.codec import encode
+from fogactors.wire.definitions import policy_from_arguments
+from fogactors.wire.topology import EVENTS, TASK_QUEUES, Binding, Exchange, ExchangeType, Queue, Topology
+from fogactors.wire.work import priority_of, work_delay_queue, work_queue, work_topology
+
+T = TypeVar("T")
+
+_BY_QUEUE_NAME: Final = Exchange("queues.direct", "direct")
+"""A substitute for the default exchange, which the bus rejects because it grants write access to every queue."""
+_PROPERTIES: Final = ("content_type", "correlation_id", "message_id", "priority", "reply_to", "type")
+"""The properties that have the same name and type in pika, `Message` and `Delivery`."""
+
+
+class MessageQueueClient:
+    """A blocking client that declares, publishes to and consumes arbitrary exchanges and queues.
+
+    It connects on first use and reconnects automatically. Methods raise `BusUnavailable` if the broker is unavailable,
+    and `AccessRefused` if the user lacks a permission.
+
+    Args:
+        url: The broker, as for `EventBus`.
+        connection_name: The name that the broker shows; by default the program's name.
+        heartbeat: Ignored. A background thread sends heartbeats, even while a callback blocks.
+        blocked_connection_timeout: The timeout of a publish, in seconds.
+        owner: A blocking object whose connection this client shares.
+        events_exchange: The exchange for `publish_event`.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        connection_name: str | None = None,
+        heartbeat: int = 60,
+        blocked_connection_timeout: float = 300,
+        *,
+        owner: Face[Any] | None = None,
+        events_exchange: str = EVENTS,
+    ) -> None:
+        self.url = broker_url(url)
+        self.connection_name = connection_name or program_name()
+        self.heartbeat = heartbeat
+        self.blocked_connection_timeout = blocked_connection_timeout
+        self._owner: Face[Any] = owner or _Connection(self.url, self.connection_name)
+        self._events_exchange = events_exchange
+        self._tags = count(1)
+        self._unsettled: dict[int, tuple[Channel, Delivery]] = {}
+
+    def connect(self) -> None:
+        """Connect to the broker, unless already connected."""
+        self._owner.connect()
+
+    def disconnect(self) -> None:
+        """Close the connection. The broker requeues unacknowledged messages."""
+        self._owner.disconnect()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the client is connected or reconnecting."""
+        return self._owner.is_connected
+
+    def __enter__(self) -> Self:
+        self.connect()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.disconnect()
+
+    def _call(self, function: Callable[[Session], Awaitable[T]]) -> T:
+        return self._owner.ask(lambda inner: function(inner if isinstance(inner, Session) else inner.session))
+
+    # -- exchanges and queues
+
+    def declare_exchange(self, exchange_name: str, exchange_type: ExchangeType = "topic", durable: bool = True) -> None:
+        """Declare a `direct`, `topic` or `fanout` exchange.
+
+        Raises:
+            ConfigError: The type is unsupported, or `durable` is false.
+            TopologyMismatch: The exchange exists with a different type.
+        """
+        if not durable or exchange_type not in ("direct", "topic", "fanout"):
+            raise ConfigError(f"exchange {exchange_name!r} must be durable and of type direct, topic or fanout")
+        self._declare(Topology(exchanges=(Exchange(exchange_name, exchange_type),)))
+
+    def declare_queue(self, queue_name: str, durable: bool = True, arguments: Mapping[str, Any] | None = None) -> None:
+        """Declare a quorum queue.
+
+        Args:
+            arguments: Limits and dead-letter settings, such as `x-max-length`. Without them, an existing queue of any
+                type is accepted.
+
+        Raises:
+            ConfigError: An argument is unsupported, or `durable` is false.
+            TopologyMismatch: The queue exists in RabbitMQ with different arguments.
+        """
+        check_durable(queue_name, durable)
+        try:
+            topology = Topology(queues=(Queue(queue_name, policy=policy_from_arguments(arguments or {})),))
+        except (NotImplementedError, ValueError) as error:
+            raise ConfigError(f"cannot declare queue {queue_name!r}: not supported: {error}") from None
+        if arguments or not self._exists(queue_name):
+            self._call(lambda session: session.bus.declare(topology, policies_as_arguments=True))
+
+    def bind_queue(self, queue_name: str, exchange_name: str, routing_key: str = "") -> None:
+        """Bind a queue to an exchange. Raises `BusError` if either is missing."""
+        self._declare(Topology(bindings=(Binding(exchange_name, routing_key, queue_name),)))
+
+    def get_queue_size(self, queue_name: str) -> int:
+        """Return the number of ready messages in a queue or `TaskQueue`. Raises `QueueMissing`."""
+        return sum(info.ready for info in self._for_each_queue(queue_name, lambda bus, name: bus.inspect(name)))
+
+    def purge_queue(self, queue_name: str) -> None:
+        """Delete the ready messages of a queue or `TaskQueue`. Raises `QueueMissing`."""
+        self._for_each_queue(queue_name, lambda bus, name: bus.purge(name))
+
+    def _declare(self, topology: Topology) -> None:
+        self._call(lambda session: session.bus.declare(topology))
+
+    def _exists(self, queue: str) -> bool:
+        return not self._call(lambda session: session.bus.check(Topology(queues=(Queue(queue),))))
+
+    def _task_queues(self, name: str) -> dict[messages.Priority, str]:
+        """Return the broker's queues for the `TaskQueue` with this name, if any. Only they have delay queues."""
+        for declared in (False, True):
+            if self._exists(work_delay_queue(work_queue(name, declared=declared))):
+                has_bands = self._exists(work_queue(name, "high", declared=declared))
+                return {
+                    each: work_queue(name, each if has_bands else "normal", declared=declared)
+                    for each in messages.PRIORITIES
+                }
+        return {}
+
+    def _for_each_queue(self, name: str, action: Callable[[Bus, str], Awaitable[T]]) -> list[T]:
+        queues = set(self._task_queues(name).values()) or {name}
+        return [self._call(lambda session, queue=queue: action(session.bus, queue)) for queue in queues]
+
+    # -- publishing
+
+    def publish(
+        self, exchange: str, routing_key: str, message: Any, properties: object = None, mandatory: bool = False
+    ) -> None:
+        """Publish a message and wait for the broker's confirmation.
+
+        Args:
+            exchange: If empty, `routing_key` names the queue, which must exist.
+            message: A value to encode as JSON, or the body as bytes.
+            properties: A `pika.BasicProperties`.
+            mandatory: Raise `Unroutable` if no queue receives the message.
+
+        Raises:
+            ConfigError: A property is unsupported.
+            QueueFull, MessageTooLarge: The message was rejected.
+        """
+        body = message if isinstance(message, bytes) else _to_json(message)
+        self._publish(exchange, routing_key, _message(body, properties), mandatory=mandatory)
+
+    def publish_event(self, routing_key: str, event_data: Any, event_type: str | None = None) -> None:
+        """Publish an event to the `EventBus` subscribers whose patterns match `routing_key`.
+
+        Args:
+            event_type: The type that handlers see; by default the routing key.
+
+        Raises:
+            ConfigError: The event type is invalid.
+        """
+        event = messages.Event(
+            event_id=str(uuid4()),
+            event_type=event_type or routing_key,
+            timestamp=datetime.now(UTC),
+            source=self.connection_name,
+            data=Raw(_to_json(event_data)),
+        )
+        check_event_type(event.event_type)
+        self._publish(self._events_exchange, routing_key, Message(encode(event), type="event"), mandatory=False)
+
+    def publish_task(self, queue_name: str, task_data: Any, task_type: str | None = None, priority: int = 5) -> str:
+        """Submit a task to a `TaskQueue`, or to a plain queue in the format that `Task.from_dict` reads.
+
+        Args:
+            queue_name: If neither kind of queue has this name, a `TaskQueue` is created.
+            task_type: By default the name of the queue.
+            priority: 0 to 10; higher priorities start first.
+
+        Returns:
+            The task ID.
+
+        Raises:
+            ConfigError: The type or the priority is invalid.
+            QueueFull, MessageTooLarge: The task was rejected.
+        """
+        task = messages.Task(
+            id=str(uuid4()),
+            name=task_type or queue_name,
+            args=Raw(_to_json(task_data)),
+            priority=priority_of(priority),
+            level=priority,
+            max_attempts=TASK_RETRY.attempts,
+            created=datetime.now(UTC),
+        )
+        check_task_type(task.name)
+        message = Message(encode(task), type="task", priority=priority)
+        if queues := self._task_queues(queue_name):
+            self._publish("", queues[task.priority], message)
+        elif self._exists(queue_name):
+            body = {
+                "task_id": task.id,
+                "task_type": task.name,
+                "timestamp": task.created.timestamp(),
+                "data": task_data,
+            }
+            self._publish("", queue_name, Message(_to_json(body), priority=priority))
+        else:
+            self._declare(work_topology(queue_name))
+            self._publish(TASK_QUEUES, work_queue(queue_name, task.priority), message)
+        return task.id
+
+    def _publish(self, exchange: str, key: str, message: Message, *, mandatory: bool = True) -> None:
+        if exchange:
+            timeout = self.blocked_connection_timeout
+            self._call(lambda session: session.publish(exchange, key, message, mandatory=mandatory, timeout=timeout))
+            return
+        try:
+            self._publish(_BY_QUEUE_NAME.name, key, message)
+        except Unroutable:
+            if not self._exists(key):
+                raise QueueMissing(f"cannot publish to queue {key!r}: it does not exist") from None
+            self._declare(Topology(exchanges=(_BY_QUEUE_NAME,), bindings=(Binding(_BY_QUEUE_NAME.name, key, key),)))
+            self._publish(_BY_QUEUE_NAME.name, key, message)
+
+    # -- consuming
+
+    def consume(
+        self,
+        queue_name: str,
+        callback: Callable[[Channel, Any, Any, bytes], object],
+        auto_ack: bool = False,
+        prefetch_count: int = 1,
+    ) -> None:
+        """Consume a queue until Ctrl-C, SIGTERM, `disconnect()` or `channel.stop_consuming()`.
+
+        Unacknowledged messages are requeued when this method returns or raises.
+
+        Args:
+            callback: Called in this thread as `callback(channel, method, properties, body)`. Its exceptions propagate.
+            auto_ack: Acknowledge each message before its callback runs.
+            prefetch_count: The maximum number of unacknowledged messages.
+
+        Raises:
+            ConfigError: `prefetch_count` is out of range.
+            QueueMissing: The queue does not exist.
+        """
+        if not 1 <= prefetch_count <= 65_535:
+            raise ConfigError(f"prefetch_count must be from 1 to 65535, not {prefetch_count}")
+        channel, inbox, actor_id = Channel(self), SimpleQueue[Delivery](), f"consumer-{uuid4().hex}"
+
+        async def start(session: Session) -> None:
+            spec = ChildSpec(id=actor_id, factory=lambda: _Consumer(session.bus, queue_name, prefetch_count, inbox))
+            await session.start(spec)
+
+        with stopped_by_signals(lambda _: channel.stop_consuming()):
+            self._call(start)
+            try:
+                while channel.is_consuming and self.is_connected:
+                    try:
+                        delivery = inbox.get(timeout=LOOK_S)
+                    except Empty:
+                        continue
+                    tag = next(self._tags)
+                    self._unsettled[tag] = channel, delivery
+                    if auto_ack:
+                        self.ack(tag)
+                    method = _view(delivery, "exchange", "routing_key", "redelivered", delivery_tag=tag)
+                    callback(channel, method, _view(delivery, *_PROPERTIES), delivery.body)
+            finally:
+                for tag, (receiver, _) in self._unsettled.copy().items():
+                    if receiver is channel:
+                        self._unsettled.pop(tag, None)
+                with suppress(FogError):  # After a disconnect, the consumer has already stopped.
+                    self._call(lambda session: session.stop(actor_id))
+
+    def ack(self, delivery_tag: int) -> None:
+        """Acknowledge a message. Raises `ConfigError` if the tag is unknown or already settled."""
+        delivery = self._take(delivery_tag)
+        self._call(lambda _: delivery.ack())
+
+    def nack(self, delivery_tag: int, requeue: bool = True) -> None:
+        """Requeue or dead-letter a message. Raises `ConfigError` if the tag is unknown or already settled."""
+        delivery = self._take(delivery_tag)
+        self._call(lambda _: delivery.requeue() if requeue else delivery.reject())
+
+    def _take(self, tag: int) -> Delivery:
+        try:
+            return self._unsettled.pop(tag)[1]
+        except KeyError:
+            raise ConfigError(f"delivery tag {tag} is unknown or already settled") from None
+
+
+@dataclass(eq=False)
+class Channel:
+    """The subset of pika's channel that is available to a `consume` callback."""
+
+    _client: MessageQueueClient
+    is_consuming: bool = True
+
+    def basic_ack(self, delivery_tag: int) -> None:
+        """Acknowledge a message."""
+        self._client.ack(delivery_tag)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = True) -> None:
+        """Requeue or dead-letter a message."""
+        self._client.nack(delivery_tag, requeue)
+
+    def basic_nack(self, delivery_tag: int, *, requeue: bool = True) -> None:
+        """Requeue or dead-letter a message. pika's `multiple` parameter is not supported."""
+        self._client.nack(delivery_tag, requeue)
+
+    def basic_publish(
+        self, exchange: str, routing_key: str, body: bytes | str, properties: object = None, mandatory: bool = False
+    ) -> None:
+        """Publish an encoded body; see `MessageQueueClient.publish`."""
+        encoded = body.encode() if isinstance(body, str) else body
+        self._client.publish(exchange, routing_key, encoded, properties, mandatory)
+
+    def stop_consuming(self) -> None:
+        """Make `consume` return after the current callback."""
+        self.is_consuming = False
+
+
+class _Connection(Face[Session]):
+    """The connection of a standalone client."""
+
+    def __init__(self, url: str, name: str) -> None:
+        super().__init__()
+        self._url, self._name = url, name
+
+    def __repr__(self) -> str:
+        return f"MessageQueueClient {self._name}"
+
+    def _make(self) -> AbstractAsyncContextManager[Session]:
+        return Session.open(self._url, self._name)
+
+
+class _Consumer(ConsumerActor):
+    """An actor that passes deliveries to the thread that called `consume`. It is restarted after a reconnect."""
+
+    def __init__(self, bus: Bus, queue: str, prefetch: int, inbox: SimpleQueue[Delivery]) -> None:
+        super().__init__(bus)
+        self._queue, self._prefetch, self._inbox = queue, prefetch, inbox
+
+    async def on_start(self) -> None:
+        with suppress(Empty):  # The broker redelivers the messages that the previous connection prefetched.
+            while True:
+                self._inbox.get_nowait()
+        await self.consume(self._queue, self._inbox.put, self._prefetch)
+
+
+def _to_json(value: Any) -> bytes:
+    return json.dumps(value, allow_nan=False).encode()
+
+
+def _view(delivery: Delivery, *names: str, **extra: object) -> SimpleNamespace:
+    return SimpleNamespace(**{name: getattr(delivery, name) for name in names}, **extra)
+
+
+def _message(body: bytes, properties: object) -> Message:
+    """Create a message with the given `pika.BasicProperties`, rejecting those that would be lost."""
+    given = {name: value for name, value in vars(properties).items() if value is not None} if properties else {}
+    persistent, expiration_ms = given.pop("delivery_mode", None) != 1, given.pop("expiration", None)
+    if unsupported := sorted(given.keys() - _PROPERTIES):
+        raise ConfigError(f"unsupported message properties: {', '.join(unsupported)}; move their values into the body")
+    expiration = None if expiration_ms is None else int(expiration_ms) / 1000
+    return Message(body, persistent=persistent, expiration=expiration, **given)

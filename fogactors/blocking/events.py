@@ -1,0 +1,196 @@
+"""The event bus without `await`.
+
+with EventBus("amqp://kitty:changeme@localhost:5672/", source="audit-service") as bus:
+    bus.subscribe("fabrication.print.#", handle_print_started, group="audit")
+    bus.start_consuming()
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeVar, Unpack
+
+from fogactors.blocking.facade import Face, options_of
+from fogactors.blocking.program import broker_url, program_name
+from fogactors.calls import Function
+from fogactors.errors import ConfigError
+from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern
+from fogactors.messaging.events import EventBus as AsyncEventBus
+from fogactors.messaging.events import EventBusOptions, SubscribeOptions
+from fogactors.messaging.events import Subscription as AsyncSubscription
+from fogactors.wire.topology import Binding, Queue, Topology
+
+PERSISTENT: Final = 2
+
+T = TypeVar("T")
+
+
+class Properties(Protocol):
+    """The part of `pika.BasicProperties` that `publish` uses, for programs that were written for pika."""
+
+    @property
+    def delivery_mode(self) -> int | None: ...
+    @property
+    def correlation_id(self) -> str | None: ...
+
+
+class Subscription:
+    """What `EventBus.subscribe` returns.
+
+    Attributes:
+        queue: its name at the broker; empty without a group.
+        stats: counts of this process since it subscribed.
+    """
+
+    def __init__(self, bus: EventBus, inner: AsyncSubscription, handler: Callable[..., Any]) -> None:
+        self.pattern, self.group, self.queue, self.stats = inner.pattern, inner.group, inner.queue, inner.stats
+        self.inner = inner
+        self.handler = handler
+        self._bus = bus
+
+    def __repr__(self) -> str:
+        return repr(self.inner)
+
+    def unsubscribe(self, *, forget: bool = False) -> None:
+        """End the subscription; see `EventBus.unsubscribe`."""
+        self._bus.unsubscribe(self, forget=forget)
+
+
+@dataclass(eq=False, repr=False)
+class EventBus(Face[AsyncEventBus], EventBusOptions):
+    """Publishes events and subscribes to them: `with EventBus(url, source="fabrication") as bus`, or `bus.connect()`
+    and `bus.disconnect()`.
+
+    Args:
+        url: `amqp://user:password@host1,host2/%2Ffog`. By default `RABBITMQ_URL`; `RABBITMQ_USER`, `RABBITMQ_PASSWORD`
+            and `RABBITMQ_VHOST` complete it.
+        source: the publisher's name; by default the program's.
+
+    Raises:
+        ConfigError: an option is invalid.
+    """
+
+    url: str | None = None
+    source: str = ""
+
+    def __post_init__(self) -> None:
+        super().__init__()
+        self.source = self.source or program_name()
+        self._default_group = re.sub(r"[^A-Za-z0-9_-]", "-", self.source)[:GROUP_LIMIT]
+        options = options_of(EventBusOptions, self)
+        self._bus = AsyncEventBus(broker_url(self.url), source=self.source, **options)
+        self._subscriptions: list[Subscription] = []
+
+    def __repr__(self) -> str:
+        return f"EventBus of {self.source}"
+
+    def _make(self) -> AsyncEventBus:
+        self._subscriptions = []
+        return copy(self._bus)
+
+    def publish(
+        self,
+        event_type: str,
+        data: Any = None,
+        *,
+        event_id: str | None = None,
+        correlation_id: str | None = None,
+        timeout: float | None = None,
+        properties: Properties | None = None,
+    ) -> Event[Any]:
+        """Publish an event to all subscribers, as `fogactors.EventBus.publish`. Events are always persistent.
+
+        Args:
+            properties: a `pika.BasicProperties`, whose `correlation_id` is used. Its `delivery_mode` may be 2.
+        """
+        if properties is not None:
+            if properties.delivery_mode not in (None, PERSISTENT):
+                raise ConfigError(f"events are persistent: delivery_mode is 2, not {properties.delivery_mode}")
+            correlation_id = correlation_id or properties.correlation_id
+        return self.ask(
+            lambda bus: bus.publish(event_type, data, event_id=event_id, correlation_id=correlation_id, timeout=timeout)
+        )
+
+    def subscribe(
+        self,
+        pattern: str,
+        handler: Callable[[Event[T]], Any],
+        *,
+        group: str | None = "",
+        data_type: type[T] | None = None,
+        **options: Unpack[SubscribeOptions],
+    ) -> Subscription:
+        """Call a handler in a thread for each event whose type fits, as `fogactors.EventBus.subscribe`.
+
+        Handlers are called from now on; `start_consuming` only waits.
+
+        Args:
+            group: by default named after `source`, so that programs of one source share the events, and events wait
+                while none of them runs. `None`: events from now on, for this process alone.
+        """
+        check_plain(handler)
+        if group == "" and options.get("queue") is None:
+            group = self._default_group
+        inner = self.ask(
+            lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
+        )
+        subscription = Subscription(self, inner, handler)
+        self._subscriptions.append(subscription)
+        return subscription
+
+    def unsubscribe(self, subscription: Subscription, *, forget: bool = False) -> None:
+        """End a subscription, as `fogactors.EventBus.unsubscribe`. `forget` deletes the group's queue."""
+        self.ask(lambda bus: bus.unsubscribe(subscription.inner, forget=forget))
+        if subscription in self._subscriptions:
+            self._subscriptions.remove(subscription)
+
+    def declare_queue(self, name: str, durable: bool = True, *, pattern: str = "#") -> None:
+        """Declare a queue that gets the events whose type fits, for `subscribe(..., queue=name)`.
+
+        A queue with limits of its own belongs into actors.toml.
+
+        Raises:
+            ConfigError: `durable` is false. Queues are replicated, and therefore durable.
+        """
+        check_durable(name, durable)
+        check_pattern(pattern)
+        topology = Topology(queues=(Queue(name),), bindings=(Binding(self.exchange, pattern, name),))
+        self.ask(lambda bus: bus.session.bus.declare(topology))
+
+    def start_consuming(self) -> None:
+        """Block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`, while handlers are called.
+
+        Then all subscriptions of this bus end (groups keep their queues), running handlers may finish within 10 s, and
+        it returns. The bus can still publish.
+
+        Raises:
+            ConfigError: there is no subscription.
+            BusUnavailable: the thread of the event loop has ended.
+        """
+        with self._blocking("start_consuming") as wait:
+            if not self._subscriptions:
+                raise ConfigError(f"{self!r}: nothing is subscribed; call subscribe() before start_consuming()")
+            try:
+                wait.until_stopped()
+            finally:
+                self._subscriptions = []
+                self._finish(lambda bus: bus.unsubscribe_all())
+
+
+def check_durable(name: str, durable: bool) -> None:
+    """Check the arguments of `declare_queue`. Raises `ConfigError`."""
+    if not name or not durable:
+        raise ConfigError(
+            f"cannot declare queue {name!r}: it needs a name and durable=True, because queues are replicated; "
+            "for events from now on use subscribe(..., group=None)"
+        )
+
+
+def check_plain(handler: Callable[..., Any]) -> None:
+    """Check that a handler is a plain function. Raises `ConfigError`."""
+    function = Function(handler)
+    if function.is_async:
+        raise function.refused("it is async; handlers here are plain functions: use the classes of `fogactors` for it")

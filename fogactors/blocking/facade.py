@@ -1,0 +1,347 @@
+"""The base of the blocking classes: each holds an asynchronous object, which lives in the event loop of a thread."""
+
+from __future__ import annotations
+
+import atexit
+import contextvars
+import logging
+import os
+import threading
+import time
+from collections.abc import Awaitable, Callable, Generator
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from dataclasses import fields
+from functools import update_wrapper
+from queue import Empty, SimpleQueue
+from types import TracebackType
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from weakref import WeakSet
+
+import anyio
+
+from fogactors.blocking.loop import Loop, after_fork, check_thread, current
+from fogactors.core.signals import stopped_by_signals
+from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
+
+EXIT_S: Final = 20.0
+"""How long disconnecting may take at the end of the program. Running handlers have 10 s of it."""
+LOOP_S: Final = 2.0
+LOOK_S: Final = 1.0
+"""How often a wait in another thread checks whether the main thread has ended."""
+
+A = TypeVar("A")
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_log: Final = logging.getLogger("fogactors.blocking")
+_within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors blocking face", default=None)
+
+
+class Wait:
+    """A wait that ends by a signal, by another thread, or because its connection was closed. `what`: for the log."""
+
+    def __init__(self, what: str) -> None:
+        self.what = what
+        # Its `put` may interrupt itself, so it can be called in a signal handler. Events and conditions cannot.
+        self._reasons: SimpleQueue[str] = SimpleQueue()
+
+    def stop(self, reason: str = "asked to") -> None:
+        """End the wait, or the next one."""
+        self._reasons.put(reason)
+
+    def listening(self) -> AbstractContextManager[None]:
+        """Let signals stop it until the end of the block, which includes the drain."""
+        return stopped_by_signals(self.stop)
+
+    def until_stopped(self) -> None:
+        """Block until `stop` is called."""
+        in_main = threading.current_thread() is threading.main_thread()
+        while True:
+            try:
+                reason = self._reasons.get(timeout=None if in_main else LOOK_S)
+                break
+            except Empty:
+                if not threading.main_thread().is_alive():  # Python waits for this thread
+                    reason = "the program has ended"
+                    break
+        _log.info("%s stops: %s", self.what, reason)
+
+
+def options_of(kind: type[T], given: T) -> dict[str, Any]:
+    """Return the fields that `given` has from the dataclass `kind`, as keyword arguments."""
+    return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
+
+
+def like(
+    method: Callable[Concatenate[Any, P], Any],
+) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
+    """Give a blocking method the parameters and the documentation of an asynchronous one."""
+    return lambda blocking: update_wrapper(blocking, method)
+
+
+class _Held(Generic[A]):
+    """One `async with`, entered and left by the same task of the loop."""
+
+    def __init__(self, loop: Loop, opens: AbstractAsyncContextManager[A], owner: object) -> None:
+        self.loop = loop
+        self._opens = opens
+        self._owner = owner
+        self.is_leaving = False
+        self._opened: Future[A] = Future()
+        self._leave: anyio.Event
+        # In a new context: the connection does not belong to the conversation of the handler that first uses it.
+        self._task = contextvars.Context().run(loop.start, self._hold)
+        self._task.add_done_callback(self._ended)
+        try:
+            self.inner = self._opened.result()
+        except BaseException:
+            self._task.cancel()  # Ctrl-C while it connects
+            raise
+
+    @property
+    def error(self) -> BaseException | None:
+        """Why it has ended without being closed."""
+        if not self._task.done():
+            return None
+        if self._task.cancelled():
+            return BusUnavailable("the thread of the event loop has ended")
+        return _plain(self._task.exception() or BusUnavailable("it was closed"))
+
+    def when_ended(self, call: Callable[[], None]) -> None:
+        self._task.add_done_callback(lambda _: call())
+
+    def leave(self) -> Future[None]:
+        """Begin to close it, and return the future of its end. Running handlers can use it until then."""
+        self.is_leaving = True
+        with suppress(BusUnavailable):  # the thread has ended, and the connection with it
+            self.loop.start(self._set)
+        return self._task
+
+    async def _set(self) -> None:
+        self._leave.set()
+
+    async def _hold(self) -> None:
+        _within.set(self._owner)  # handlers are called in copies of this context
+        self._leave = anyio.Event()
+        async with self._opens as inner:
+            self._opened.set_result(inner)
+            await self._leave.wait()
+
+    def _ended(self, _: object) -> None:
+        if not self._opened.done():
+            self._opened.set_exception(self.error)
+
+
+class Face(Generic[A]):
+    """A blocking class over an asynchronous one, `A`.
+
+    Methods may be called from any thread and from handlers, unless they say otherwise. The first one that needs the
+    connection makes it, also in a forked process. After `disconnect()`, and in a thread with a running event loop,
+    methods raise `ConfigError`.
+
+    `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal ends the process at
+    once. In another thread than the main one they return when a signal stops such a call in the main thread, or when
+    the main thread ends.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._held: _Held[A] | None = None
+        self._waits: set[Wait] = set()
+        self._asked: str | None = None
+        self._is_disconnected = False
+        _faces.add(self)
+
+    def _make(self) -> AbstractAsyncContextManager[A]:
+        """Return a new asynchronous object, which is not open yet."""
+        raise NotImplementedError
+
+    # -- the connection
+
+    def connect(self) -> None:
+        """Connect; does nothing when it is connected. A connection that is lost later recovers by itself.
+
+        Raises:
+            BusUnavailable: there is no broker after `connect_timeout_s`.
+            AccessRefused: user, password or virtual host are wrong.
+            ConfigError: an option is invalid, or this would block an event loop.
+        """
+        loop = current()
+        if _within.get() is self and self._held is None:
+            raise ConfigError(f"{self!r} is being connected, and waits for the code that uses it here")
+        with self._lock:
+            held = self._held
+            if held is not None and held.loop is loop and held.error is None and not held.is_leaving:
+                return
+            if held is not None and held.loop.pid != os.getpid():
+                _inherited.append(held)
+            self._held = self._asked = None
+            self._is_disconnected = False
+            self._held = _Held(loop, self._make(), self)
+
+    def disconnect(self) -> None:
+        """Let running handlers finish, for up to 10 s, then disconnect. Does nothing without a connection.
+
+        Raises:
+            ConfigError: it was called in a handler, and would wait for it. Call `stop()` there.
+        """
+        if _within.get() is self:
+            raise ConfigError(f"{self!r}: disconnect() in a handler would wait for that handler; call stop() there")
+        check_thread()
+        with self._lock:
+            held = self._held
+            self._is_disconnected = True
+            if held is None or held.loop.pid != os.getpid():
+                self._held = None
+                return
+            ended = held.leave()
+        self.stop("it was disconnected")
+        try:
+            held.loop.wait(ended)
+        except BusUnavailable:
+            if held.loop.is_alive:
+                raise  # otherwise the connection has ended with its thread
+        finally:
+            with self._lock:
+                if self._held is held:
+                    self._held = None
+
+    def __enter__(self) -> Self:
+        self.connect()
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
+    ) -> None:
+        self.disconnect()
+
+    @property
+    def is_connected(self) -> bool:
+        """Return whether `connect()` was called; also true while a lost connection recovers."""
+        held = self._held
+        return held is not None and held.loop.pid == os.getpid() and held.error is None
+
+    # -- what waits
+
+    def stop(self, reason: str = "asked to") -> None:
+        """Let `start_consuming`, `start_worker` or `start` return once running handlers have finished; without such a
+        call, the next one. May be called by another thread, a handler, or a signal handler."""
+        self._asked = reason  # first: a wait that begins now checks it after joining `_waits`
+        waits = tuple(self._waits)
+        for wait in waits:
+            wait.stop(reason)
+        if waits:
+            self._asked = None
+
+    @contextmanager
+    def _blocking(self, what: str) -> Generator[Wait]:
+        """Provide a wait that ends by signals and with the connection."""
+        held = self._connected()
+        if _within.get() is self:
+            raise ConfigError(f"{self!r}: {what} in a handler would never return; call it in the main thread")
+        wait = Wait(f"{what} of {self!r}")
+        with wait.listening():
+            self._waits.add(wait)
+            try:
+                if self._asked is not None:
+                    wait.stop(self._asked)
+                    self._asked = None
+                held.when_ended(lambda: wait.stop("its connection was closed"))
+                yield wait
+            except FogError:
+                if not self._is_left(held):
+                    raise  # otherwise it was disconnected while it began, which is a normal end
+            finally:
+                self._waits.discard(wait)
+        if held.error is not None and not self._is_left(held):
+            raise self._gone(held)
+
+    # -- calls
+
+    def _connected(self) -> _Held[A]:
+        """Return the connection; make it at the first use. Raises `ConfigError` after `disconnect()`."""
+        held = self._held
+        if (held is None and not self._is_disconnected) or (held is not None and held.loop.pid != os.getpid()):
+            self.connect()
+            held = self._held
+        if held is None or (held.is_leaving and held.error is not None):
+            check_thread()
+            raise self._not_connected()
+        if held.error is not None:
+            raise self._gone(held)
+        return held
+
+    def _is_left(self, held: _Held[A]) -> bool:
+        """Return whether another thread has disconnected it."""
+        return held.is_leaving or self._held is not held
+
+    def _not_connected(self) -> ConfigError:
+        return ConfigError(f"{self!r} is disconnected; call connect() to use it again")
+
+    def _gone(self, held: _Held[A]) -> BusUnavailable:
+        return BusUnavailable(f"{self!r} has lost its connection for good: {held.error}; connect() anew")
+
+    def ask(self, function: Callable[[A], Awaitable[T]]) -> T:
+        """Call an asynchronous function with the object in its event loop, and return what it returns."""
+        held = self._connected()
+        try:
+            return held.loop.call(function, held.inner)
+        except (ActorError, ConfigError, RuntimeError) as error:
+            if self._is_left(held):  # at this moment, by another thread
+                raise self._not_connected() from error
+            raise
+
+    def _finish(self, function: Callable[[A], Awaitable[object]]) -> None:
+        """Call `function` at the end of a wait, unless the object was disconnected meanwhile."""
+        held = self._held
+        if held is None or held.error is not None:
+            return
+        try:
+            held.loop.call(function, held.inner)
+        except (FogError, RuntimeError):
+            if not self._is_left(held):
+                raise
+
+    def _forked(self) -> None:
+        self._lock = threading.RLock()
+        self._waits.clear()
+
+
+def _plain(error: BaseException) -> BaseException:
+    """Return the only error in a group, instead of the group."""
+    causes = leaves(error)
+    return causes[0] if len(causes) == 1 else error
+
+
+_faces: WeakSet[Face[Any]] = WeakSet()
+_inherited: list[object] = []
+"""Connections of the parent process. They are kept, because their finalizers would close what the parent uses."""
+
+
+def _at_exit() -> None:
+    """Disconnect at the end of the program, so that running handlers finish."""
+    deadline = time.monotonic() + EXIT_S
+    loops: set[Loop] = set()
+    ending: list[tuple[Face[Any], Future[None]]] = []
+    for face in tuple(_faces):
+        held = face._held  # pyright: ignore[reportPrivateUsage]
+        if held is not None and held.loop.is_alive:
+            loops.add(held.loop)
+            ending.append((face, held.leave()))
+    for face, ended in ending:
+        try:
+            ended.result(max(0.0, deadline - time.monotonic()))
+        except Exception as error:
+            _log.warning("%r did not disconnect at the end of the program: %s", face, error or "no time was left")
+    for loop in loops:
+        loop.stop(LOOP_S)
+
+
+def _forked() -> None:
+    for face in tuple(_faces):
+        face._forked()  # pyright: ignore[reportPrivateUsage]
+
+
+atexit.register(_at_exit)
+after_fork(_forked)

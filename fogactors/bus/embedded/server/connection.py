@@ -1,0 +1,326 @@
+"""The connection of another process: its login, its channels and its heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Final, cast
+
+from pamqp import commands, frame
+from pamqp.base import Frame
+
+from fogactors.bus.amqp.frames import (
+    BODY,
+    HEADER,
+    HEARTBEAT,
+    METHOD,
+    PROTOCOL_HEADER,
+    FrameReader,
+    NotAmqp,
+    read_method,
+)
+from fogactors.bus.base import BusStats
+from fogactors.bus.embedded.broker import MemoryBroker
+from fogactors.bus.embedded.channel import Connection as BrokerConnection
+from fogactors.bus.embedded.server.channel import Refused, ServerChannel
+from fogactors.errors import BusError
+from fogactors.listener import accepting, bind
+from fogactors.wire.topology import Exchange, Topology
+
+FRAME_MAX: Final = 131_072
+FRAME_MIN: Final = 4096
+"""The smallest frame size limit that AMQP allows a client to request. It also applies before the login."""
+CHANNEL_MAX: Final = 2047
+HEARTBEAT_S: Final = 60
+OPEN_S: Final = 10.0
+"""The timeout for a client to open the connection after logging in."""
+CLOSE_S: Final = 3.0
+"""Time for a client to confirm that the connection is closed."""
+SILENT_TICKS: Final = 4
+"""Half heartbeats without a byte from the client until its connection is closed."""
+UNREAD_BYTES: Final = 1024 * 1024
+"""Bytes that a client has not read, from which on it is delivered nothing."""
+
+CAPABILITIES: Final[dict[str, Any]] = {
+    "publisher_confirms": True,
+    "basic.nack": True,
+    "consumer_cancel_notify": True,
+    "consumer_priorities": True,
+    "exchange_exchange_bindings": True,
+    "authentication_failure_close": True,
+    "per_consumer_qos": True,
+}
+
+
+@asynccontextmanager
+async def serve(
+    broker: MemoryBroker, *, password: str, host: str = "127.0.0.1", port: int = 0
+) -> AsyncGenerator[tuple[str, int]]:
+    """Let other processes use the embedded broker. Yields the address and the port.
+
+    Args:
+        broker: it must run.
+        password: whoever knows it may do everything, under any name.
+        host: the address to listen at.
+        port: 0 lets the system choose one.
+
+    Raises:
+        OSError: nobody can listen there.
+    """
+    broker.declare(Topology(tuple(Exchange(f"amq.{kind}", kind) for kind in ("direct", "topic", "fanout", "headers"))))
+    connections: set[ServerConnection] = set()
+    factory = partial(ServerConnection, broker, password, connections)
+    try:
+        with bind(host, port) as sock:
+            async with accepting(sock, factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN):
+                yield sock.getsockname()[:2]
+    finally:
+        for each in tuple(connections):
+            each.fail(320, "CONNECTION_FORCED - the broker stops")
+        if ends := [each.closed for each in connections]:
+            await asyncio.wait(ends, timeout=CLOSE_S)
+        for each in tuple(connections):
+            each.abort()
+
+
+class ServerConnection(asyncio.Protocol):
+    """One socket. All frames of a chunk are handled at once, and all answers of a turn of the event loop are one write.
+
+    Whatever a client sends ends its own connection at worst.
+    """
+
+    def __init__(
+        self, broker: MemoryBroker, password: str, connections: set[ServerConnection], on_login: Callable[[], None]
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.broker = broker
+        self.link: BrokerConnection
+        """The connection to the embedded broker, after the login."""
+        self.closed: asyncio.Future[None] = self.loop.create_future()
+        self._password = password
+        self._connections = connections
+        self._on_login = on_login
+        self._transport: asyncio.Transport
+        self._greeting = b""
+        self._is_greeted = False
+        self._is_logged_in = False
+        self._name = "client"
+        self._reader = FrameReader()
+        self._reader.frame_max = FRAME_MIN
+        self._channels: dict[int, ServerChannel] = {}
+        self._unwritten: list[bytes] = []
+        self._unwritten_bytes = 0
+        self._is_unread = False
+        self._is_closing = False
+        self._silent_ticks = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._heartbeat_s = 0
+        self._watch: asyncio.Task[None] | None = None
+        self.frame_max = FRAME_MAX
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._connections.add(self)
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(high=UNREAD_BYTES)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connections.discard(self)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._watch is not None:
+            self._watch.cancel()
+            self.broker.disconnect(self.link, "the client has gone", by_client=True)
+        if not self.closed.done():
+            self.closed.set_result(None)
+
+    # -- reading
+
+    def data_received(self, data: bytes) -> None:
+        self._silent_ticks = 0
+        if not self._is_greeted:
+            self._greeting += data
+            if len(self._greeting) < len(PROTOCOL_HEADER) and PROTOCOL_HEADER.startswith(self._greeting):
+                return
+            if not self._greeting.startswith(PROTOCOL_HEADER):
+                self._transport.write(PROTOCOL_HEADER)  # says which protocol this is
+                self._transport.close()
+                return
+            self._is_greeted, data = True, self._greeting[len(PROTOCOL_HEADER) :]
+            properties: Any = {"product": "fogactors", "version": "4.3.0", "capabilities": CAPABILITIES}
+            self.send(0, commands.Connection.Start(0, 9, properties, "PLAIN", "en_US"))
+        used: dict[ServerChannel, None] = {}
+        try:
+            for kind, number, payload in self._reader.feed(data):
+                if not self._is_logged_in:
+                    self._log_in(kind, number, payload)
+                elif number == 0:
+                    if kind == METHOD:
+                        self._on_control(read_method(payload))
+                elif not self._is_closing:
+                    self._on_frame(kind, number, payload, used)
+        except NotAmqp as error:
+            self.fail(501, f"FRAME_ERROR - {error}")
+        except Refused as refused:
+            self.fail(refused.code, refused.text)
+        except Exception as error:  # a frame that cannot be read ends its connection, and not the broker
+            self.fail(502, f"SYNTAX_ERROR - {type(error).__name__}: {error}")
+        for channel in used:
+            channel.send_confirms()
+
+    def _on_frame(self, kind: int, number: int, payload: bytes, used: dict[ServerChannel, None]) -> None:
+        channel = self._channels.get(number)
+        if channel is None:
+            method = read_method(payload) if kind == METHOD else None
+            if not isinstance(method, commands.Channel.Open):
+                raise Refused(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
+            if (opened := len(self._channels)) >= CHANNEL_MAX:
+                text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({CHANNEL_MAX})"
+                raise Refused(530, f"NOT_ALLOWED - {text}")
+            self._channels[number] = ServerChannel(self, number)
+            return self.send(number, commands.Channel.OpenOk())
+        used[channel] = None
+        try:
+            if kind == METHOD:
+                channel.on_method(payload)
+            elif kind == HEADER:
+                channel.on_header(payload)
+            elif kind == BODY:
+                channel.on_body(payload)
+        except Refused as refused:
+            if refused.closes_connection:
+                raise
+            channel.fail(refused)
+        return None
+
+    def remove(self, number: int) -> None:
+        self._channels.pop(number, None)
+
+    # -- the connection itself
+
+    def _on_control(self, method: Frame) -> None:
+        match method:
+            case commands.Connection.TuneOk():
+                self.frame_max = min(method.frame_max or FRAME_MAX, FRAME_MAX)
+                if self.frame_max < FRAME_MIN:
+                    raise Refused(530, f"NOT_ALLOWED - frame_max {self.frame_max} is less than {FRAME_MIN}")
+                self._heartbeat_s = method.heartbeat
+            case commands.Connection.Open():
+                self._open(method.virtual_host)
+            case commands.Connection.Close():
+                self.send(0, commands.Connection.CloseOk())
+                self._end()
+            case commands.Connection.CloseOk():
+                self._end()
+            case commands.Connection.UpdateSecret():  # for tokens that expire, which a password does not
+                self.send(0, commands.Connection.UpdateSecretOk())
+            case _:
+                raise Refused(503, f"COMMAND_INVALID - {method.name} is no command for a server")
+
+    def _log_in(self, kind: int, number: int, payload: bytes) -> None:
+        if self._is_closing:  # Each connection gets one attempt.
+            self._end()
+            return
+        if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
+            raise Refused(503, "COMMAND_INVALID - expected 'connection.start-ok'")
+        # A crafted table is expensive to decode, so the client properties are skipped until the password is verified.
+        credentials = payload[8 + int.from_bytes(payload[4:8]) :]
+        start = commands.Connection.StartOk()
+        start.unmarshal(bytes(4) + credentials)
+        password = str(start.response).rpartition("\0")[2]
+        if start.mechanism != "PLAIN" or not hmac.compare_digest(password.encode(), self._password.encode()):
+            raise Refused(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
+        start.unmarshal(payload[4:])
+        self._name = str((start.client_properties or {}).get("connection_name") or "client")
+        self._is_logged_in = True
+        self._reader.frame_max = FRAME_MAX
+        self._timer = self.loop.call_later(OPEN_S, self.abort)
+        self._on_login()
+        self.send(0, commands.Connection.Tune(CHANNEL_MAX, FRAME_MAX, HEARTBEAT_S))
+
+    def _open(self, virtual_host: str) -> None:
+        if self._watch is not None:
+            raise Refused(503, "COMMAND_INVALID - the connection is already open")
+        if virtual_host not in ("/", ""):
+            raise Refused(530, f"NOT_ALLOWED - vhost {virtual_host} not found; the only one is /")
+        try:
+            self.link = self.broker.connect(self._name, BusStats())
+        except BusError as error:
+            raise Refused(320, f"CONNECTION_FORCED - {error}") from error
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._heartbeat_s:  # aiormq fails if one comes before the answer
+            self._timer = self.loop.call_later(self._heartbeat_s / 2, self._beat)
+        self._watch = self.loop.create_task(self._follow_broker())
+        self.send(0, commands.Connection.OpenOk())
+
+    async def _follow_broker(self) -> None:
+        """Close the connection when the embedded broker has ended it."""
+        await self.link.ended.wait()
+        self.fail(320, f"CONNECTION_FORCED - {self.link.reason}")
+
+    def _beat(self) -> None:
+        """Send a heartbeat, and give up a client that is silent."""
+        if self._silent_ticks >= SILENT_TICKS:
+            return self.abort()
+        self._silent_ticks += 1
+        self.write(HEARTBEAT)
+        self._timer = self.loop.call_later(self._heartbeat_s / 2, self._beat)
+        return None
+
+    # -- writing and closing
+
+    def send(self, number: int, method: Frame) -> None:
+        self.write(frame.marshal(method, number))
+
+    def write(self, frames: bytes) -> None:
+        """Send frames at the end of this turn of the event loop."""
+        if not self._unwritten:
+            self.loop.call_soon(self._flush)
+        self._unwritten.append(frames)
+        self._unwritten_bytes += len(frames)
+        if self._unwritten_bytes > UNREAD_BYTES:
+            self.link.is_paused = True
+
+    def _flush(self) -> None:
+        frames = b"".join(self._unwritten)
+        self._unwritten.clear()
+        self._unwritten_bytes = 0
+        if frames and not self._transport.is_closing():
+            self._transport.write(frames)
+        if self._watch is not None and self.link.is_paused and not self._is_unread:
+            self.link.resume()
+
+    # -- what the client does not read stays in its queues
+
+    def pause_writing(self) -> None:
+        self._is_unread = True
+        self.link.is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_unread = False
+        self.link.resume()
+
+    def fail(self, code: int, text: str) -> None:
+        """Close the connection with an error."""
+        if not self._is_closing:
+            self._is_closing = True
+            self._release()
+            self.send(0, commands.Connection.Close(code, text.encode()[:255].decode(errors="ignore"), 0, 0))
+            self.loop.call_later(CLOSE_S, self.abort)
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def _end(self) -> None:
+        self._is_closing = True
+        self._release()
+        self._flush()
+        self._transport.close()
+
+    def _release(self) -> None:
+        """Return what is not settled to its queues."""
+        for channel in tuple(self._channels.values()):
+            channel.close()

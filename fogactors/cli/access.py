@@ -1,0 +1,61 @@
+"""`fogactors access`: print the users' permissions at the broker and in Redis. Asks neither, and prints no password."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import typer
+
+from fogactors.cli.common import Json, load_settings, print_json
+from fogactors.config.settings import users_of
+from fogactors.errors import ConfigError
+from fogactors.wire.access import User, is_on_broker, permissions, redis_acl, redis_rules, tags
+
+access = typer.Typer(help="Print the permissions of all users, and Redis' ACL file.", no_args_is_help=True)
+
+
+@access.command()
+def show(json: Json = False) -> None:
+    """Show what each user of actors.toml (table users) may do at the broker and in Redis."""
+    settings = load_settings()
+    tiers = [tier.name for tier in settings.tiers]
+    rows = [_row(user, tiers) for user in users_of(settings)]
+    if json:
+        print_json(rows)
+        return
+    for row in rows:
+        print(f"{row['user']}: {', '.join(row['roles'])}" + ("" if row["password"] else " (no password: not made)"))
+        for key in ("tags", "configure", "write", "read", "redis"):
+            if row[key]:
+                print(f"  {key:<9}  {', '.join(row[key]) if key == 'tags' else row[key]}")
+        binds: dict[str, str] = row["binds"] or {}
+        for exchange, keys in binds.items():
+            print(f"  binds      {exchange} {keys}")
+
+
+@access.command("redis-acl")
+def acl() -> None:
+    """Print Redis' ACL file: all users with a password, which is hashed.
+
+    The default user is off."""
+    users = users_of(load_settings())
+    if not any(user.sha256 for user in users):
+        text = "no user of [users] has a password, so nobody could log in; set FOGACTORS_USERS__<NAME>__PASSWORD_FILE"
+        raise ConfigError(text)
+    print(redis_acl(users), end="")
+
+
+def _row(user: User, tiers: list[str]) -> dict[str, Any]:
+    may = permissions(user, tiers) if is_on_broker(user) else None
+    return {
+        "user": user.name,
+        "roles": list(user.roles),
+        "tiers": list(user.tiers),
+        "password": bool(user.sha256),
+        "tags": list(tags(user)),
+        "configure": may and may.configure,
+        "write": may and may.write,
+        "read": may and may.read,
+        "binds": may and may.binds,
+        "redis": redis_rules(user).partition(" nocommands ")[2],
+    }

@@ -1,0 +1,120 @@
+"""`fogactors check` and `fogactors tree`: inspect settings and supervision trees."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from fogactors.bus import MemoryBroker
+from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line, remote_settings
+from fogactors.cli.control import NodeOption, WaitOption, print_replies
+from fogactors.config.check import check as find
+from fogactors.config.check import unrunnable
+from fogactors.config.load import SECRET_KEYS, masked
+from fogactors.core import ChildSpec, Node, SupervisorSpec
+from fogactors.errors import ConfigError
+from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.trees import tree_live, tree_spec
+from fogactors.roles import ROLES, UP, up_tree
+from fogactors.runtime.connect import Embedded
+from fogactors.runtime.program import role_context, tiers_of
+from fogactors.runtime.reach import ANSWER_S, command_roles
+from fogactors.service.service import find_service
+from fogactors.text import printable
+
+EXIT_CONFIG = 2
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    key: str
+    value: object
+    source: str
+
+
+def _shown(key: str, value: object) -> object:
+    if key.endswith(SECRET_KEYS):
+        return "***" if value else ""
+    return masked(value) if isinstance(value, str) else value
+
+
+def check(
+    services: Annotated[list[str] | None, typer.Argument(metavar="[MODULE:NAME]...", help="Services to check.")] = None,
+    imports: Imports = None,
+    json: Json = False,
+    values: Annotated[bool, typer.Option("--values", help="Also print every value and its source.")] = False,
+) -> None:
+    """Report conflicting settings, and tasks, handlers, calls and schedules that can never run."""
+    settings = load_settings(imports)
+    findings = find(settings)
+    findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
+    findings.sort(key=lambda finding: finding.level)
+    failed = any(finding.level == "error" for finding in findings)
+    rows = [_Row(key, _shown(key, value), settings.source(key)) for key, value in settings.items()]
+    if json:
+        print_json({"ok": not failed, "findings": findings, "values": rows})
+    else:
+        if values:
+            table = PlainTable("key", "value", "from")
+            for row in rows:
+                table.add_row(row.key, str(row.value), row.source)
+            make_console().print(table)
+        for finding in findings:
+            print_line(f"{finding.level}: {finding.key}: {finding.text}")
+        if not findings:
+            print_line(f"ok: {len(rows)} settings, no conflicts")
+            for each in services or ():
+                print_line(f"ok: all tasks, handlers, calls and schedules of {each} can run")
+    raise typer.Exit(EXIT_CONFIG if failed else 0)
+
+
+def tree(
+    role: Annotated[str | None, typer.Argument(metavar="[ROLE]", help="Only this role's trees.")] = None,
+    live: Annotated[bool, typer.Option("--live", help="Ask the running processes for state and restarts.")] = False,
+    node: NodeOption = None,
+    wait: WaitOption = ANSWER_S,
+    json: Json = False,
+) -> None:
+    """Print the supervision tree: strategies, restarts and time limits, or the live state."""
+    if role is not None and role not in ROLES:
+        raise ConfigError(f"there is no role {role!r}; the roles are: {', '.join(ROLES)}")
+    if live:
+        _live(node, role, wait, json)
+    # The tree is only printed, so neither the broker nor Redis is needed.
+    context = role_context(load_settings(), Embedded(MemoryBroker()))
+    names = UP if role is None else (role,)
+    spec = up_tree(context, names, context.tiers.names)
+    if json:
+        print_json(_as_data(spec))
+    else:
+        make_console().print(tree_spec((spec,)))
+
+
+@in_loop
+async def _live(node: str | None, role: str | None, wait: float, json: bool) -> int:
+    replies = await command_roles(remote_settings(), "tree", node=node, role=role, wait_s=wait)
+    if json or not replies:
+        print_replies(replies, json=json)
+    # Each role of a process answers with the tree of the whole process.
+    seen: set[bytes] = set()
+    for reply in () if json else replies:
+        body = bytes(reply.data or b"[]")
+        if body not in seen:
+            seen.add(body)
+            console = make_console()
+            console.print(printable(reply.node), style="bold")
+            console.print(tree_live(msgspec.json.decode(body, type=tuple[Node, ...])))
+    return 0 if replies else 1
+
+
+def _as_data(spec: ChildSpec | SupervisorSpec) -> dict[str, Any]:
+    row: dict[str, Any] = {"id": spec.id, "kind": spec.kind, "restart": spec.restart}
+    row |= {"start_s": spec.start_s, "shutdown_s": spec.shutdown_s}
+    if isinstance(spec, ChildSpec):
+        return row | {"mailbox": spec.mailbox, "overflow": spec.overflow}
+    row |= {"strategy": spec.strategy, "exceeded": spec.exceeded}
+    row |= {"intensity": spec.intensity.max_restarts, "period_s": spec.intensity.period_s}
+    return row | {"children": [_as_data(child) for child in spec.children]}

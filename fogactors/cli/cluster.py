@@ -1,0 +1,104 @@
+"""`fogactors cluster`: decisions about the broker cluster that only a person can make. Runs on a sentinel's host."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Annotated, Final
+
+import anyio
+import typer
+from msgspec.structs import replace
+
+from fogactors.cli.common import in_loop, load_settings
+from fogactors.cluster.config import ClusterConfig, node_name
+from fogactors.cluster.ctl import Ctl, CtlFailed
+from fogactors.cluster.data import DataDir
+from fogactors.cluster.look import look_at
+from fogactors.cluster.plan import View, why_not_recover
+from fogactors.cluster.server import environment
+from fogactors.config.cluster import cluster_config
+from fogactors.config.settings import Settings
+from fogactors.errors import ConfigError, CoordError
+from fogactors.roles.sentinel.former import blank_lease
+from fogactors.runtime.reach import open_store
+
+EXIT_REFUSED: Final = 1
+DONE_S: Final = 600.0
+
+cluster = typer.Typer(no_args_is_help=True, help="Recover the broker cluster.")
+
+
+@cluster.callback()
+def group() -> None:
+    """Recover the broker cluster."""
+
+
+@cluster.command()
+@in_loop
+async def recover(
+    lost: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--lost", metavar="NODE", help="A node whose data is lost for good, if it cannot report that itself."
+        ),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+) -> int:
+    """Continue with only this node's data, after a majority of the brokers has lost its data for good.
+
+    Run it on the node that has kept its data. It does nothing while a majority may come back."""
+    settings = load_settings()
+    config = cluster_config(settings)
+    if config is None:
+        raise ConfigError(
+            "[cluster] nodes does not name this node; run this in the container of the broker that is left"
+        )
+    given_up = frozenset(node_name(each) for each in lost or ())
+    if unknown := sorted(given_up - {*config.peers}):
+        raise ConfigError(f"--lost {unknown[0]}: expected one of {', '.join(config.peers)}")
+    data = DataDir(config.data_dir, config.node)
+    view = await _look(settings, config, data, given_up)
+    why = why_not_recover(view)
+    if why:
+        print(f"fogactors: cannot recover: {why}", file=sys.stderr)
+        return EXIT_REFUSED
+    others = ", ".join(config.peers)
+    print(f"{config.node} becomes a cluster of its own with the data that it has; {others} join it as blank nodes.")
+    print("Messages that only they had are lost, and so are those that were confirmed before they reached this node.")
+    if not yes and not typer.confirm("Recover?"):
+        return EXIT_REFUSED
+    data.mark("recover", *sorted(given_up))
+    with anyio.move_on_after(DONE_S):
+        while data.marked("recover"):  # noqa: ASYNC110 - the sentinel is another process
+            await anyio.sleep(1.0)
+        print("recovered; the other nodes join by themselves")
+        return 0
+    print(
+        f"fogactors: not recovered within {DONE_S:g} s; the sentinel of {config.node} goes on with it, see its log",
+        file=sys.stderr,
+    )
+    return EXIT_REFUSED
+
+
+async def _look(settings: Settings, config: ClusterConfig, data: DataDir, given_up: frozenset[str]) -> View:
+    """Return the cluster's state for `why_not_recover`. The sentinel checks it again before it acts."""
+    ctl = Ctl(config.node, config.command, environment(config, os.environ))
+    try:
+        members = (await ctl.status()).members
+    except CtlFailed:  # without a majority it may not answer
+        members = frozenset[str]()
+    peers = await look_at(ctl, config.peers, config.epmd_port)
+    try:
+        async with open_store(settings, "recover") as coord:
+            blank = {peer.name for peer in peers if await coord.holder(blank_lease(peer.name)) == peer.name}
+    except CoordError:  # Redis may be lost as well; then --lost says it
+        blank = set[str]()
+    return View(
+        node=config.node,
+        nodes=config.nodes,
+        data=data.state(),
+        members=members,
+        peers=tuple(replace(peer, blank=peer.reach != "up" and peer.name in blank) for peer in peers),
+        given_up=given_up,
+    )

@@ -1,0 +1,263 @@
+"""`fogactors demo`: run the main job on real files, on the embedded bus or on a RabbitMQ, and print a report."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import ExitStack, asynccontextmanager, nullcontext
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Final
+
+import anyio
+import msgspec
+import typer
+from rich.console import Console
+from rich.filesize import decimal
+from rich.text import Text
+
+from fogactors.cli.common import Json, checked_settings, output_file, print_json, say, state
+from fogactors.cli.common import run as run_main
+from fogactors.config.settings import Settings
+from fogactors.core import Events
+from fogactors.demo import work
+from fogactors.demo.job import Found, Group, JobRun, Ledger, Row, path_text, scan
+from fogactors.errors import ConfigError
+from fogactors.journal import Journal
+from fogactors.messages import PRIORITIES, Priority
+from fogactors.observe.board import Board
+from fogactors.observe.console import live
+from fogactors.observe.log import Log
+from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.roles import WORK
+from fogactors.runtime.boot import Stopping
+from fogactors.runtime.program import Program
+from fogactors.runtime.workers import worker_tree
+from fogactors.tasks.events import TaskDeadLettered
+from fogactors.text import printable
+
+EXIT_LOST: Final = 1
+
+
+def demo(
+    path: Annotated[
+        Path | None, typer.Argument(metavar="[PATH]", help="A folder of files; by default Python's standard library.")
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option("--out", "-o", metavar="FILE", help="Write each task's result as a line of JSON.")
+    ] = None,
+    limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="At most this many files.")] = None,
+    amqp: Annotated[
+        str | None, typer.Option("--amqp", metavar="URL", help="Use this RabbitMQ, and executors in processes.")
+    ] = None,
+    redis: Annotated[str | None, typer.Option("--redis", metavar="URL", help="The Redis for --amqp.")] = None,
+    workers: Annotated[
+        bool,
+        typer.Option(
+            "--workers/--no-workers",
+            help="--no-workers: use running executors, which import fogactors.demo.work and see the same files.",
+        ),
+    ] = True,
+    no_live: Annotated[bool, typer.Option("--no-live", help="Print lines, no live display.")] = False,
+    json: Json = False,
+) -> None:
+    """Run three tasks for each file of a folder, in the light, medium and heavy tiers.
+
+    Exits 1 when a task was lost or not run. A failed task has a result, so it is not lost."""
+    settings = checked_settings(urls={"bus": amqp, "coord": redis})
+    if not workers and settings.bus.is_embedded:
+        raise ConfigError("--no-workers needs executors that run at a RabbitMQ; name it with --amqp")
+    found = scan(path, limit=limit, leave_out=() if out is None else (out.resolve(),))
+    with ExitStack() as stack:
+        write = None if out is None else stack.enter_context(output_file(out))
+        run_main(lambda: _demo(settings, found, write, workers=workers, no_live=no_live, json=json))
+
+
+async def _demo(
+    settings: Settings,
+    found: Found,
+    write: Callable[[bytes], None] | None,
+    *,
+    workers: bool,
+    no_live: bool,
+    json: bool,
+) -> int:
+    events, board, ledger = Events(), Board(), Ledger(found)
+    board.attach(events)
+    console = make_console(stderr=True)  # so that the report can be piped
+    show = not no_live and console.is_interactive
+    log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
+    log = Log("error" if show else "warning", log_format, node=settings.node.name, role="demo")
+    if not show:
+        log.attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
+    stopping = Stopping(settings.shutdown.budget_s, events)
+    tiers = tuple(tier.name for tier in settings.tiers)
+    embedded = settings.bus.is_embedded
+
+    def on_row(row: Row) -> None:
+        if not embedded:  # the executors' events stay in their processes
+            board.rate.add(datetime.now(UTC).timestamp())
+        if write is not None:
+            write(msgspec.json.encode(row))
+
+    job = JobRun(ledger, tiers, on_row=on_row)
+    # After a stop running tasks get half of the time that the executors' own drain leaves.
+    grace_s = (settings.shutdown.budget_s - settings.executor.drain_s) / 2
+    async with anyio.create_task_group() as beside:
+        beside.start_soon(stopping.watch_signals)
+        async with (
+            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # it needs locks
+            Program.start(
+                settings,
+                WORK if embedded else (),
+                events=events,
+                urgent=log.write_urgent,
+                stop=stopping.event,
+                needs=("admin" if workers else "submitter",),
+                journal=journal,
+            ) as program,
+            program.submitter() as submitter,
+            anyio.create_task_group() as display,
+        ):
+            if workers and not embedded:
+                config = None if state.config is None else str(state.config)
+                await program.system.start(worker_tree(settings, (work.__name__,), config))
+
+            async def watch() -> None:
+                await live(program, board, console=console, progress=job.progress, plain=not show)
+
+            display.start_soon(watch)
+            await job.run(submitter, stopping.event, grace_s=grace_s)
+            display.cancel_scope.cancel()
+        beside.cancel_scope.cancel()
+    stopped, missing = stopping.event.is_set(), ledger.missing
+    figures = _summary(ledger, seconds=job.elapsed_s, stopped=stopped, tiers=tiers)
+    if json:
+        print_json(figures)
+    else:
+        _print_report(make_console(), ledger, figures, tiers)
+    if missing:
+        what = f"{missing} of {ledger.expected} tasks were"
+        say(f"stopped; {what} not run" if stopped else f"{what} lost")
+    return stopping.code or (EXIT_LOST if missing else 0)
+
+
+@asynccontextmanager
+async def _journal() -> AsyncGenerator[Journal]:
+    """Keep messages and results on disk until the end, as `fogactors up` does."""
+    with TemporaryDirectory(prefix="fogactors-demo-") as folder:
+        async with Journal.open(Path(folder)) as journal:
+            yield journal
+
+
+# -- the report
+
+
+def _summary(ledger: Ledger, *, seconds: float, stopped: bool, tiers: tuple[str, ...]) -> dict[str, Any]:
+    """Return all figures as data. Tasks without a result are `not_run` after a stop, and otherwise `lost`."""
+    found, missing = ledger.found, ledger.missing
+    return {
+        "path": path_text(found.root),
+        "files": len(found.files),
+        "bytes": sum(file.size for file in found.files),
+        "left_out": found.left_out,
+        "unreadable_folders": list(found.unreadable),
+        "tasks": ledger.expected,
+        "recorded": ledger.recorded,
+        "succeeded": ledger.recorded - ledger.failed,
+        "failed": ledger.failed,
+        "first_failures": msgspec.to_builtins(ledger.failures),
+        "unparsable": ledger.source.unparsable,
+        "lost": 0 if stopped else missing,
+        "not_run": missing if stopped else 0,
+        "stopped": stopped,
+        "seconds": round(seconds, 3),
+        "tasks_per_s": round(ledger.recorded / seconds, 1) if seconds else 0.0,
+        "groups": [_figures(tier, priority, group) for tier, priority, group in _in_order(ledger, tiers)],
+    }
+
+
+def _figures(tier: str, priority: Priority, group: Group) -> dict[str, Any]:
+    times = {
+        f"{name}_p{percent}_s": round(sketch.quantile(percent / 100), 6)
+        for name, sketch in (("wait", group.wait), ("run", group.run))
+        for percent in (50, 99)
+    }
+    return {"tier": tier, "priority": priority, "count": group.count, "failed": group.failed, **times}
+
+
+def _in_order(ledger: Ledger, tiers: tuple[str, ...]) -> Iterable[tuple[str, Priority, Group]]:
+    for tier in tiers:
+        for priority in PRIORITIES:
+            if group := ledger.groups.get((tier, priority)):
+                yield tier, priority, group
+
+
+def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tiers: tuple[str, ...]) -> None:
+    """Print the results, and the summary last, where the user sees it."""
+    largest = PlainTable("largest", "size", "sha256", numbers=("size",))
+    for size, path, sha256 in sorted(ledger.largest, reverse=True):
+        largest.add_row(_short(path), decimal(size), sha256[:16])
+    densest = PlainTable("most compressible", "size", "zlib", "bz2", numbers=("size", "zlib", "bz2"))
+    for _, path, each in sorted(ledger.densest, key=lambda entry: entry[:2], reverse=True):
+        densest.add_row(_short(path), decimal(each.size), f"{each.zlib_ratio:.1f} : 1", f"{each.bz2_ratio:.1f} : 1")
+    numbers = ("tasks", "failed", "wait p50", "wait p99", "run p50", "run p99")
+    groups = PlainTable("tier", "priority", *numbers, numbers=numbers)
+    for tier, priority, group in _in_order(ledger, tiers):
+        failed = Text(str(group.failed), style="yellow" if group.failed else "dim")
+        times = [_time(sketch.quantile(q)) for sketch in (group.wait, group.run) for q in (0.5, 0.99)]
+        groups.add_row(tier, priority, f"{group.count:,}", failed, *times)
+    source = ledger.source
+    lines = f"{source.lines:,} lines, {source.code_lines:,} of them code, {source.tokens:,} tokens"
+    for part, is_there in (
+        (largest, largest.row_count),
+        (densest, densest.row_count),
+        (f"{source.files:,} source files: {lines}", source.files),
+        (_unparsable(ledger), source.unparsable),
+        (groups, groups.row_count),
+    ):
+        if is_there:
+            console.print(part)
+            console.print()
+    _print_failures(console, ledger)
+    for line in ledger.found.unreadable:
+        console.print(f"not listed: {printable(line)}", style="yellow")
+    size, speed = decimal(figures["bytes"]), f"{figures['seconds']:.1f} s ({figures['tasks_per_s']:.0f} a second)"
+    console.print(f"{figures['files']:,} files, {size}, {figures['tasks']:,} tasks in {speed}")
+    ends = f"{figures['succeeded']:,} succeeded, {figures['failed']:,} failed, {figures['lost']:,} lost"
+    if figures["stopped"]:
+        ends += f", {figures['not_run']:,} not run"
+    console.print(ends, style="bold red" if ledger.missing else "bold yellow" if ledger.failed else "bold green")
+
+
+def _unparsable(ledger: Ledger) -> Text:
+    count = ledger.source.unparsable
+    lines = [f"{count:,} source {'file is' if count == 1 else 'files are'} not valid Python:"]
+    lines += [printable(f"  {path}: {reason}") for path, reason in sorted(ledger.unparsable)]
+    if rest := count - len(ledger.unparsable):
+        lines.append(f"  and {rest:,} more; --out writes all of them")
+    return Text("\n".join(lines))
+
+
+def _print_failures(console: Console, ledger: Ledger) -> None:
+    if not ledger.failures:
+        return
+    for row in ledger.failures:
+        why = f"{row.error.type}: {row.error.message}" if row.error is not None else row.state
+        line = Text(f"{row.state}: ", style="yellow")
+        line.append(printable(f"{row.kind} of {row.path}: {why.partition(chr(10))[0]}"), style="default")
+        console.print(line, soft_wrap=True)
+    rest = ledger.failed - len(ledger.failures)
+    if rest:
+        console.print(f"and {rest:,} more; --out writes all of them")
+    console.print()
+
+
+def _short(path: str, width: int = 44) -> Text:
+    """Cut the beginning of a long path, because its end says more."""
+    return Text(path if len(path) <= width else "..." + path[3 - width :])
+
+
+def _time(seconds: float) -> str:
+    return f"{seconds * 1000:.1f} ms" if seconds < 1 else f"{seconds:.2f} s"

@@ -1,0 +1,501 @@
+"""`fogactors dlq`: list, show, replay, edit, purge and export dead letters."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal, TypeVar, cast, get_args
+
+import anyio
+import msgspec
+import typer
+
+from fogactors.cli.common import (
+    Arguments,
+    ArgumentsJson,
+    Imports,
+    Json,
+    OutFile,
+    in_loop,
+    output_file,
+    print_json,
+    print_line,
+    remote_settings,
+    say,
+    state,
+    task_arguments,
+)
+from fogactors.cli.common import run as run_main
+from fogactors.cli.dlq_output import JsonArray, LetterTable, as_json, print_letter
+from fogactors.config.settings import Settings
+from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError
+from fogactors.messages import DeadLetter, LetterState, Reason, Task
+from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
+from fogactors.runtime import boot
+from fogactors.runtime.boot import Stopping
+from fogactors.runtime.connect import role_body
+from fogactors.runtime.reach import open_bus, open_store
+from fogactors.store.dlq import ParkedLetter
+from fogactors.store.types import Coord
+from fogactors.tasks.registry import default_registry
+from fogactors.text import printable, printable_json
+from fogactors.wire.codec import encode
+
+T = TypeVar("T")
+
+EXIT_FAILED: Final = 1
+LAG_S: Final = 3.0
+"""Seconds that `list` waits for the broker, which it only asks whether the list is up to date."""
+_UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter; a task's is the task's id.")]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Which letters; or filters, or --all.")]
+AllOption = Annotated[bool, typer.Option("--all", help="All that are parked.")]
+ReasonFilter = Annotated[
+    list[str] | None,
+    typer.Option("--reason", metavar="REASON", help=f"With this reason; repeatable: {', '.join(get_args(Reason))}."),
+]
+TaskFilter = Annotated[
+    str | None, typer.Option("--task", metavar="NAME", help="Of this task, or a pattern such as 'shop.*'.")
+]
+QueueFilter = Annotated[str | None, typer.Option("--queue", metavar="NAME", help="From this queue, or a pattern.")]
+OlderThan = Annotated[
+    str | None, typer.Option("--older-than", metavar="AGE", help="Given up on longer ago: 30s, 5m, 2h, 3d.")
+]
+NewerThan = Annotated[str | None, typer.Option("--newer-than", metavar="AGE", help="Given up on since then.")]
+State = Literal["parked", "replayed", "all"]
+StateFilter = Annotated[State, typer.Option("--state", help="In this state.")]
+Limit = Annotated[int | None, typer.Option("--limit", min=1, metavar="N", help="At most this many, the oldest first.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only list the letters.")]
+
+dlq = typer.Typer(help="List, show, replay, edit, purge and export dead letters.", no_args_is_help=True)
+
+
+@dlq.command("list")
+@in_loop
+async def list_(
+    reason: ReasonFilter = None,
+    task: TaskFilter = None,
+    queue: QueueFilter = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    state: StateFilter = "parked",
+    limit: Limit = None,
+    json: Json = False,
+) -> int:
+    """List dead letters, the oldest first.
+
+    Warns when no dlq-reaper keeps the list up to date."""
+    chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
+    settings = remote_settings()
+    async with open_store(settings, "dlq") as coord:
+        found = await _print_found(coord, chosen, json)
+        if not found and not json:
+            say("no dead letters here")
+        try:
+            with anyio.fail_after(LAG_S):
+                async with open_bus(settings, "dlq") as bus:
+                    await _warn_of_lag(Operator(bus, coord))
+        except (BusError, TimeoutError) as error:  # the list is printed, but may lack the newest letters
+            say(f"cannot ask the broker whether dlq-reaper brings this list up to date: {str(error) or 'no answer'}")
+    return 0
+
+
+@dlq.command()
+@in_loop
+async def show(
+    id: Id,  # noqa: A002
+    raw: Annotated[bool, typer.Option("--raw", help="Write the body's bytes and nothing else.")] = False,
+    history: Annotated[
+        bool, typer.Option("--history", help="Also everything that happened to it; reads the whole stream.")
+    ] = False,
+    json: Json = False,
+) -> int:
+    """Show a dead letter: why, where, when, the traceback and the body.
+
+    Exits 1 when its body is gone."""
+    async with _operator(remote_settings()) as operator:
+        entry, letter = await operator.get(id), None
+        try:
+            letter = await operator.read(entry)
+        except DeadLetterMissing as error:
+            if raw:
+                raise
+            say(str(error))
+        if letter is not None and raw:
+            sys.stdout.buffer.write(letter.body)
+            return 0
+        past = await operator.history(entry) if history else None
+        if json:
+            print_json(as_json(entry, letter, past))
+        else:
+            print_letter(entry, letter, past, operator.coord.clock.now())
+    return EXIT_FAILED if letter is None else 0
+
+
+@dlq.command()
+def replay(
+    ids: Ids = None,
+    everything: AllOption = False,
+    reason: ReasonFilter = None,
+    task: TaskFilter = None,
+    queue: QueueFilter = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    limit: Limit = None,
+    rate: Annotated[float, typer.Option(min=0, metavar="N", help="At most N in a second; 0: no limit.")] = 100.0,
+    again: Annotated[bool, typer.Option("--again", help="Also letters that were replayed already.")] = False,
+    dry_run: DryRun = False,
+    json: Json = False,
+) -> None:
+    """Publish messages again, each to the queue that it came from.
+
+    Exits 1 when one cannot be published. After an interruption the same command continues with the rest."""
+    states = "all" if again else "parked"
+    chosen = select("replay", ids, everything, reason, task, queue, older_than, newer_than, state=states, limit=limit)
+    settings = remote_settings()
+    if dry_run:
+        run_main(lambda: _rehearse(settings, chosen, "replayed", json))
+    run_main(lambda: _act(settings, chosen, "replayed", lambda o: o.replay(chosen, rate=rate, again=again), json))
+
+
+@dlq.command()
+def edit(
+    id: Id,  # noqa: A002
+    arguments: Arguments = None,
+    args: ArgumentsJson = None,
+    replay: Annotated[bool, typer.Option("--replay", help="Then replay it.")] = False,
+    imports: Imports = None,
+    json: Json = False,
+) -> None:
+    """Change the arguments of a task that was given up on: some, all, or in $EDITOR.
+
+    Arguments that do not fit the task's types are refused, and change nothing."""
+    settings, values = remote_settings(imports), task_arguments(arguments, args)
+    if args is not None:
+        change: Change = lambda task: msgspec.json.encode(values)  # noqa: E731
+    elif arguments:
+        change = lambda task: merged(task, values)  # noqa: E731
+    elif sys.stdin.isatty() and sys.stdout.isatty():
+        change = in_editor
+    else:
+        raise ConfigError("dlq edit: give the arguments as KEY=VALUE or with --args; an editor needs a terminal")
+    default_registry.import_modules(settings.tasks.modules)
+    entry, letter = _fetch(lambda: _read(settings, id))
+    new = _changed(letter, change)
+    run_main(lambda: _store(settings, entry, new, replay, json))
+
+
+@dlq.command()
+def purge(
+    ids: Ids = None,
+    everything: AllOption = False,
+    reason: ReasonFilter = None,
+    task: TaskFilter = None,
+    queue: QueueFilter = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    state: StateFilter = "parked",
+    limit: Limit = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    dry_run: DryRun = False,
+    json: Json = False,
+) -> None:
+    """Remove dead letters from the list for good.
+
+    Their bodies stay in the stream until its retention is over."""
+    chosen = select("purge", ids, everything, reason, task, queue, older_than, newer_than, state=state, limit=limit)
+    settings = remote_settings()
+    if dry_run:
+        run_main(lambda: _rehearse(settings, chosen, "purged", json))
+    if not yes:
+        if not sys.stdin.isatty():
+            raise ConfigError("dlq purge: cannot ask for confirmation without a terminal; use --yes")
+        total = _fetch(lambda: _count(settings, chosen))
+        text = f"Purge {total} dead letters? Their bodies stay in the stream until its retention is over."
+        typer.confirm(text, abort=True)
+    run_main(lambda: _act(settings, chosen, "purged", lambda operator: operator.purge(chosen), json))
+
+
+@dlq.command()
+def export(
+    ids: Ids = None,
+    everything: AllOption = False,
+    reason: ReasonFilter = None,
+    task: TaskFilter = None,
+    queue: QueueFilter = None,
+    older_than: OlderThan = None,
+    newer_than: NewerThan = None,
+    state: StateFilter = "parked",
+    limit: Limit = None,
+    out: OutFile = None,
+) -> None:
+    """Write dead letters as lines of JSON, as they are in the stream, with the body in base64.
+
+    Exits 1 when one cannot be read."""
+    chosen = select(
+        "export", ids, everything or None, reason, task, queue, older_than, newer_than, state=state, limit=limit
+    )
+    settings = remote_settings()
+    if out is None:
+        run_main(lambda: _export(settings, chosen, lambda line: print(printable_json(line.decode()))))
+    with output_file(out) as write:
+        run_main(lambda: _export(settings, chosen, write))
+
+
+# -- what is chosen
+
+
+def select(
+    verb: str,
+    ids: list[str] | None,
+    everything: bool | None,
+    reasons: list[str] | None = None,
+    task: str | None = None,
+    queue: str | None = None,
+    older_than: str | None = None,
+    newer_than: str | None = None,
+    *,
+    state: State = "parked",
+    limit: int | None = None,
+) -> Selection:
+    """Check the options of a command. Raises `ConfigError`, also when they select nothing, or contradict each other.
+
+    Args:
+        everything: `--all`; None: all letters unless there are ids or filters.
+    """
+    for each in reasons or ():
+        if each not in get_args(Reason):
+            raise ConfigError(f"--reason must be one of {', '.join(get_args(Reason))}; got {each!r}")
+    filtered = any((reasons, task, queue, older_than, newer_than))
+    given = [bool(ids), not (ids or filtered) if everything is None else everything, filtered]
+    if sum(given) != 1:
+        what = "all of these exclude each other" if any(given) else "nothing is selected"
+        raise ConfigError(f"dlq {verb}: name letters by their ids, or by filters such as --reason, or --all: {what}")
+    if ids and limit is not None:
+        raise ConfigError(f"dlq {verb}: --limit is for filters and --all, not for ids")
+    states: tuple[LetterState, ...] = ("parked", "replayed") if state == "all" else (state,)
+    return Selection(
+        ids=tuple(ids or ()),
+        reasons=frozenset(cast("list[Reason]", reasons or [])),
+        task=task,
+        queue=queue,
+        older_than_s=_age_s("--older-than", older_than),
+        newer_than_s=_age_s("--newer-than", newer_than),
+        states=frozenset(states),
+        limit=limit,
+    )
+
+
+def _age_s(option: str, text: str | None) -> float | None:
+    if text is None:
+        return None
+    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    if found is None:
+        raise ConfigError(f"{option} is a number and s, m, h or d, such as 30s or 2h; got {text!r}")
+    return float(found[1]) * _UNITS[found[2]]
+
+
+@asynccontextmanager
+async def _operator(
+    settings: Settings, *, tell: Callable[[str], None] = say, **options: Any
+) -> AsyncGenerator[Operator]:
+    """Connect to the broker and Redis. `options` are those of `Operator`."""
+    async with open_store(settings, "dlq") as coord, open_bus(settings, "dlq", role_body(settings)) as bus:
+        yield Operator(bus, coord, publish_timeout_s=settings.bus.publish_timeout_s, tell=tell, **options)
+
+
+async def _warn_of_lag(operator: Operator) -> None:
+    if line := await operator.lag():
+        say(line)
+
+
+# -- look
+
+
+async def _print_found(coord: Coord, chosen: Selection, json: bool) -> int:
+    printer, found = JsonArray() if json else LetterTable(coord.clock.now()), 0
+    async for letters in find(coord, chosen):
+        printer.add(letters)
+        found += len(letters)
+    printer.end()
+    return found
+
+
+async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes], None]) -> int:
+    async with _operator(settings) as operator:
+        tally = await operator.export(chosen, lambda letter: write(encode(letter)))
+    return EXIT_FAILED if tally.failed else 0
+
+
+# -- replay and purge
+
+
+async def _rehearse(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
+    async with open_store(settings, "dlq") as coord:
+        found = await _print_found(coord, chosen, json)
+        unknown = await missing(coord, chosen)
+    for error in unknown.values():
+        say(error)
+    say(f"{found} would be {verb}; nothing was done")
+    return EXIT_FAILED if unknown else 0
+
+
+async def _act(
+    settings: Settings, chosen: Selection, verb: str, act: Callable[[Operator], Awaitable[Tally]], json: bool
+) -> int:
+    stopping = Stopping(settings.shutdown.budget_s)
+    tally, total = Tally(), await _count(settings, chosen)
+    with _progress(total) as (tell, on_progress):
+        async with (
+            _operator(settings, stop=stopping.event, tell=tell, on_progress=on_progress) as operator,
+            anyio.create_task_group() as beside,
+        ):
+            beside.start_soon(stopping.watch_signals)
+            await _warn_of_lag(operator)
+            try:
+                tally = await act(operator)
+            except BaseException:
+                say(f"{operator.tally.done} of {total} were {verb}; the same command goes on with the rest")
+                raise
+            beside.cancel_scope.cancel()
+    left = max(0, total - tally.seen)
+    if json:
+        row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left}
+        print_json({**row, "stopped": tally.stopped})
+    else:
+        parts = [f"{verb} {tally.done}"]
+        parts += [f"skipped {tally.skipped}"] if tally.skipped else []
+        parts += [f"failed {len(tally.failed)}"] if tally.failed else []
+        parts += [f"left {left}: the same command goes on with them"] if left else []
+        print(", ".join(parts))
+    return EXIT_FAILED if tally.failed or tally.stopped else 0
+
+
+async def _count(settings: Settings, chosen: Selection) -> int:
+    if chosen.ids:
+        return len(set(chosen.ids))
+    async with open_store(settings, "dlq") as coord:
+        return sum([len(letters) async for letters in find(coord, chosen)])
+
+
+@contextmanager
+def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Tally], None]]]:
+    """Provide functions that print lines and show progress: a bar on a terminal, nothing elsewhere."""
+    if not sys.stderr.isatty():
+        yield say, lambda tally: None
+        return
+    from rich.progress import Progress  # takes a third of a second, which a pipe need not pay
+
+    from fogactors.observe.terminal import make_console
+
+    with Progress(console=make_console(stderr=True), transient=True) as bar:
+        row = bar.add_task("dead letters", total=total)
+
+        def tell(text: str) -> None:
+            bar.console.print(f"fogactors: {printable(text)}", soft_wrap=True)
+
+        yield tell, lambda tally: bar.update(row, completed=tally.seen)
+
+
+# -- edit
+
+Change = Callable[[Task], bytes]
+"""Makes the new arguments, a JSON object, of a task."""
+
+
+def _fetch(main: Callable[[], Awaitable[T]]) -> T:
+    """Run a coroutine and return its result; an error ends the command.
+
+    For commands that then ask the user: a question in the event loop would block it, and one in a thread would ignore
+    Ctrl-C.
+    """
+    found: list[T] = []
+
+    async def keep() -> int:
+        found.append(await main())
+        return 0
+
+    code = boot.run(keep, debug=state.debug)
+    if code:
+        raise typer.Exit(code)
+    return found[0]
+
+
+async def _read(settings: Settings, id_: str) -> tuple[ParkedLetter, DeadLetter]:
+    async with _operator(settings) as operator:
+        await _warn_of_lag(operator)
+        entry = await operator.get(id_)
+        if entry.state != "parked":
+            raise FogError(f"dead letter {id_!r} was {entry.state} already; it comes back here if it fails again")
+        return entry, await operator.read(entry)
+
+
+def _changed(letter: DeadLetter, change: Change) -> DeadLetter:
+    task = task_of(letter)
+    definition = default_registry.get(task.name)
+    while True:
+        text = change(task)
+        try:
+            return edited(letter, text, definition)
+        except TaskArgumentError as error:
+            if change is not in_editor:
+                raise
+            say(str(error))
+            typer.confirm("Edit again?", default=True, abort=True)
+            task = msgspec.structs.replace(task, args=msgspec.Raw(text))
+
+
+async def _store(settings: Settings, entry: ParkedLetter, new: DeadLetter, replay: bool, json: bool) -> int:
+    async with _operator(settings) as operator:
+        now = await operator.get(new.id)
+        if (now.state, now.generation, now.revision) != (entry.state, entry.generation, entry.revision):
+            raise FogError(f"dead letter {new.id!r} was replayed or edited meanwhile; nothing was changed")
+        await operator.store(new)
+        if replay:
+            await operator.replay_letter(entry, new)
+        elif not await operator.wait_indexed(new):
+            say(f"{new.id} is edited, but not yet in the index: until dlq-reaper runs, a replay uses the old arguments")
+            return EXIT_FAILED
+    if json:
+        print_json({"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay})
+    else:
+        print_line(f"edited {new.id}, revision {new.revision}{', replayed' if replay else ''}")
+    return 0
+
+
+def merged(task: Task, values: dict[str, Any]) -> bytes:
+    """Return the task's arguments with these values."""
+    try:
+        old = msgspec.json.decode(task.args, type=dict[str, msgspec.Raw])
+    except msgspec.MsgspecError as error:
+        raise ConfigError(f"the arguments of {task.id} are no JSON object; give all of them with --args") from error
+    return msgspec.json.encode({**old, **values})
+
+
+def in_editor(task: Task) -> bytes:
+    """Let the user edit the arguments. Raises `ConfigError` when there is no editor, `typer.Abort` when nothing has
+    changed."""
+    before = bytes(task.args)
+    with suppress(msgspec.MsgspecError):  # the user may want to repair invalid JSON
+        before = msgspec.json.format(before)
+    editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
+    with tempfile.TemporaryDirectory(prefix="fogactors-") as folder:
+        path = Path(folder, f"{task.name.rpartition('.')[2]}.json")
+        path.write_bytes(before)
+        try:
+            code = subprocess.run([*editor, str(path)], check=False).returncode  # noqa: S603 - the user's own editor
+        except OSError as error:
+            raise ConfigError(f"the editor {editor[0]!r} cannot be run: {error.strerror}; set EDITOR") from error
+        after = path.read_bytes()
+    if code or after.strip() == before.strip():
+        say("nothing was changed")
+        raise typer.Abort
+    return after

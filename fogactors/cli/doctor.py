@@ -1,0 +1,31 @@
+"""`fogactors doctor`: look for settings that do harm some day."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings
+from fogactors.cli.status import problem_lines
+from fogactors.observe.terminal import make_console
+from fogactors.ops.doctor import findings_of, read_setup
+
+EXIT_FOUND: Final = 1
+
+
+@in_loop
+async def doctor(json: Json = False) -> int:
+    """Look for settings of broker, store and workers that lose messages or stop work some day.
+
+    Exits 0 when there is none, 1 when something should be changed."""
+    setup = await read_setup(remote_settings())
+    findings = findings_of(setup)
+    if json:
+        print_json({"ok": not findings, "problems": findings, "unchecked": setup.unchecked})
+    else:
+        console = make_console()
+        for line in problem_lines(findings):
+            console.print(line)
+        for text in setup.unchecked:
+            print()
+            print_line(f"not checked: {text}")
+    return EXIT_FOUND if findings else 0

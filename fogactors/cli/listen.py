@@ -1,0 +1,137 @@
+"""The broker endpoint of `fogactors up`, and the `fogactors forget` command."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+from urllib.parse import quote, urlsplit
+
+import typer
+
+from fogactors.bus import MemoryBroker
+from fogactors.bus.hosts import parse_hosts
+from fogactors.cli.common import Json, print_json, print_line, say
+from fogactors.errors import ConfigError
+from fogactors.runtime import discovery
+from fogactors.runtime.instance import Instance, publishing, read_instance, running_instance
+from fogactors.service.service import Service
+
+DESCRIPTORS: Final = 10_240
+"""The largest limit on open files that macOS always grants."""
+LOOPBACK: Final = "127.0.0.1"
+_LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """The connection settings of an instance.
+
+    Attributes:
+        path: The instance file.
+        address: The host and port, or `None` for loopback and the previous port.
+        password: The password, or an empty string for the previous one.
+    """
+
+    path: Path
+    address: tuple[str, int] | None
+    password: str
+
+
+def parse_address(text: str) -> tuple[str, int]:
+    """Return the host and port of a `--listen` value. Raises `ConfigError` if it is invalid."""
+    try:
+        parts = urlsplit(f"//{text}")
+        if parts.hostname and parts.port and parts.netloc == text and "@" not in text:
+            return parts.hostname, parts.port
+    except ValueError:
+        pass
+    raise ConfigError(f"--listen must be HOST:PORT with a port from 1 to 65535, such as 0.0.0.0:5672; got {text!r}")
+
+
+@asynccontextmanager
+async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence[str]) -> AsyncGenerator[str]:
+    """Accept connections to the broker and make it discoverable. Yield its URL.
+
+    Raises:
+        ConfigError: The requested address is unavailable.
+    """
+    _raise_descriptor_limit()
+    async with AsyncExitStack() as stack:
+        host, port, password = await _bind(stack, broker, endpoint)
+        url = f"amqp://up:{quote(password, safe='')}@{_netloc(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
+        instance = Instance(url, os.getpid(), str(Path.cwd()), tuple(services))
+        try:
+            stack.enter_context(publishing(endpoint.path, instance))
+        except (OSError, ConfigError) as error:
+            if read_instance(endpoint.path):  # Clients would assume that this instance is stopped.
+                raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
+            say(f"listening on {_netloc(host, port)}")
+            say(f"cannot write {endpoint.path}: {error}; set FOGACTORS_UP__PASSWORD here and FOGACTORS_URL for clients")
+        else:
+            warnings = discovery.register(endpoint.path, services)
+            with suppress(OSError, ConfigError):
+                if (legacy := discovery.legacy_file()) and not running_instance(legacy):
+                    stack.enter_context(publishing(legacy, instance))
+            say(f"listening on {_netloc(host, port)}; the URL with the password is in {endpoint.path}")
+            for warning in warnings:
+                say(warning)
+        yield url
+
+
+async def _bind(stack: AsyncExitStack, broker: MemoryBroker, endpoint: Endpoint) -> tuple[str, int, str]:
+    """Start the server and return its host, port and password. Reuse the previous ones, so that clients reconnect."""
+    from fogactors.bus.embedded.server import serve  # Imported late because other commands do not need it.
+
+    last = read_instance(endpoint.path) or discovery.stopped_legacy_instance()
+    previous = parse_hosts(last.url) if last else None
+    host, port = endpoint.address or (LOOPBACK, previous.hosts[0][1] if previous else 0)
+    password = endpoint.password or (previous.password if previous else secrets.token_urlsafe(24))
+    try:
+        host, port = await stack.enter_async_context(serve(broker, password=password, host=host, port=port))
+    except OSError as error:
+        if endpoint.address or not previous:
+            raise ConfigError(f"cannot listen on {_netloc(host, port)}: {error.strerror}; change --listen") from error
+        say(f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients")
+        # Reconnecting clients may have sent the old password to the program that took the port.
+        password = endpoint.password or secrets.token_urlsafe(24)
+        host, port = await stack.enter_async_context(serve(broker, password=password))
+    return host, port, password
+
+
+def _raise_descriptor_limit() -> None:
+    """Allow more than the usual 1,024 open files, because each client needs several connections."""
+    with suppress(ImportError, OSError, ValueError):
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS)
+        if 0 <= soft < wanted:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def _netloc(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def forget(
+    service: Annotated[
+        str | None, typer.Argument(metavar="[SERVICE]", help="Use this service's instance instead of the project's.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Detach services from a stopped `fogactors up`, so that they run in memory again.
+
+    The data directory is not changed."""
+    removed = discovery.forget(Service(service).name if service else "")
+    if json:
+        print_json({"removed": removed})
+    elif not removed:
+        say("there are no links to `fogactors up` to remove")
+    else:
+        for link in removed:
+            print_line(f"removed {link}")

@@ -1,0 +1,55 @@
+"""`fogactors nodes`: list the running processes from their heartbeats in Redis. Works without the broker."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Final
+
+from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.messages import Beat
+from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.runtime.reach import open_store
+from fogactors.store.clock import SKEW_TOLD_S, skew_text
+
+EXIT_NOBODY: Final = 1
+
+
+@in_loop
+async def nodes(json: Json = False) -> int:
+    """List the running processes, and how full their tiers are.
+
+    Exits 1 when there is none."""
+    async with open_store(remote_settings(), "nodes") as coord:
+        beats, now = await coord.beats(), coord.clock.now()
+    if json:
+        print_json(beats)
+    elif beats:
+        print_beats(beats, now)
+    else:
+        say("there are no heartbeats; do roles run with this Redis?")
+    return 0 if beats else EXIT_NOBODY
+
+
+def print_beats(beats: list[Beat], now: datetime) -> None:
+    """Print a table, and below it the nodes whose clock is wrong. `now` is the store's time."""
+    make_console().print(beat_table(beats, now))
+    wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
+    for node, skew_s in wrong.items():
+        print_line(f"{node}: {skew_text(skew_s)}; set it, e.g. by NTP")
+
+
+def beat_table(beats: Iterable[Beat], now: datetime) -> PlainTable:
+    """Return a table with a row for each process. `now` is the store's time.
+
+    The column `lag` is the delay of the event loop; `cpu` and `memory` show what running tasks reserve of the tier.
+    """
+    table = PlainTable("node", "role", "beat", "lag", "cpu", "memory", "running", numbers=("running",))
+    for beat in beats:
+        ago_s = max(0.0, (now - beat.at).total_seconds())
+        has = beat.cpu is not None
+        cpu = f"{beat.cpu_used or 0:g}/{beat.cpu:g}" if has else ""
+        memory = f"{beat.memory_used_mb or 0}/{beat.memory_mb} MiB" if has else ""
+        running = str(beat.running or 0) if has else ""
+        table.add_row(beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", cpu, memory, running)
+    return table

@@ -1,0 +1,103 @@
+"""`fogactors queues`: show what waits in the queues, and how fast it moves."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import typer
+from msgspec.structs import asdict
+
+from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.ops.queues import QueueState, read_queues, unfolded
+
+EXIT_NONE: Final = 1
+COLUMNS: Final = ("ready", "held", "delayed", "consumers", "in/s", "out/s", "oldest", "done in")
+
+
+@in_loop
+async def queues(
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="Only these queues, or patterns such as 'work.*'.")
+    ] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Also those with nothing to do.")] = False,
+    json: Json = False,
+) -> int:
+    """Show what waits in the queues, who takes it, and how long that takes.
+
+    Exits 1 when no queue has one of the names."""
+    found = await read_queues(remote_settings(), names or ())
+    if json:
+        print_json({"queues": [as_json(each) for each in found.queues], "delayed": found.delayed, "note": found.note})
+    else:
+        shown = found.queues if everything or names else unfolded(found.queues)
+        make_console().print(queue_table(shown, found.delayed))
+        for line in consumer_lines(shown):
+            print_line(line)
+        if hidden := len(found.queues) - len(shown):
+            say(f"{hidden} queues with nothing to do are not shown; --all shows them")
+    if found.note:
+        say(found.note)
+    if names and not found.queues:
+        say(f"the broker has no queue {' or '.join(names)}")
+        return EXIT_NONE
+    return 0
+
+
+def as_json(queue: QueueState) -> dict[str, Any]:
+    return {**asdict(queue), "backlog_s": queue.backlog_s}
+
+
+def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
+    """Return a table with a row for each queue, and one for the delays that they share."""
+    table = PlainTable("queue", *COLUMNS, numbers=COLUMNS)
+    for each in queues:
+        table.add_row(
+            each.name,
+            f"{each.ready:,}",
+            "" if each.held is None else f"{each.held:,}",
+            f"{each.delayed:,}" if each.delayed else "",
+            str(each.consumers),
+            _rate(each.in_per_s),
+            _rate(each.out_per_s),
+            "" if each.oldest_s is None else duration(each.oldest_s),
+            _done_in(each),
+        )
+    if delayed:
+        table.add_row("(delays and retries)", "", "", f"{delayed:,}")
+    return table
+
+
+def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
+    """Return a line for each set of consumers, with its queues. The names are too long for a column."""
+    by_consumers: dict[tuple[str, ...], list[str]] = {}
+    for each in queues:
+        if each.consumed_by:
+            by_consumers.setdefault(each.consumed_by, []).append(each.name)
+    return [f"consumers of {', '.join(names)}: {', '.join(who)}" for who, names in by_consumers.items()]
+
+
+def _rate(per_s: float | None) -> str:
+    if per_s is None:
+        return ""
+    return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.1f}"
+
+
+def _done_in(queue: QueueState) -> str:
+    seconds = queue.backlog_s
+    if queue.is_paused:
+        return "paused"
+    if not queue.ready or queue.is_feed or (seconds is None and queue.out_per_s is None):
+        return ""
+    if seconds is None:
+        return "?" if queue.consumers else "never"  # long tasks settle nothing for minutes
+    return duration(seconds)
+
+
+def duration(seconds: float) -> str:
+    """Return a duration in its largest unit, such as `40 s`, `12 min` or `3 h`."""
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{max(1, seconds):.0f} s"

@@ -1,0 +1,110 @@
+"""`fogactors schedule`: list and control the schedules of all services. It needs only the store."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from datetime import datetime
+from typing import Annotated
+
+import typer
+
+from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.runtime.reach import open_store
+from fogactors.store.schedules import service_of
+from fogactors.tasks.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
+from fogactors.tasks.schedules.rules import ON_TIME_S
+
+schedule = typer.Typer(help="List, run, pause, resume and remove schedules.", no_args_is_help=True)
+
+Id = Annotated[str, typer.Argument(metavar="SERVICE/NAME", help="The schedule, such as shop/report.")]
+
+
+@schedule.command("list")
+@in_loop
+async def list_(
+    service: Annotated[str, typer.Argument(metavar="[SERVICE]", help="Only the schedules of this service.")] = "",
+    json: Json = False,
+) -> int:
+    """List the schedules with their next and last runs."""
+    settings = remote_settings()
+    async with open_store(settings, "schedule") as coord:
+        client = ScheduleClient(coord)
+        found, now = await client.list(service), await client.now()
+    if json:
+        print_json(found)
+    elif found:
+        _print_table(found, now)
+    else:
+        say("there are no schedules; those in code and settings appear when a worker of their service starts")
+    for name in sorted({table.name for table in settings.schedules} - {each.id for each in found}):
+        if service in ("", owner := service_of(name)):
+            say(f'no worker has read [schedules."{name}"]; start one of service {owner}, or correct that name')
+    return 0
+
+
+@schedule.command()
+@in_loop
+async def run(schedule_id: Id, json: Json = False) -> int:
+    """Ask for an extra run, and print the id of its task."""
+    async with _connected() as client:
+        task_id = await client.run(schedule_id)
+    print_json({"task_id": task_id}) if json else print_line(task_id)
+    return 0
+
+
+@schedule.command()
+@in_loop
+async def pause(schedule_id: Id, json: Json = False) -> int:
+    """Submit no more runs until `resume`, also after a deploy."""
+    async with _connected() as client:
+        status = await client.pause(schedule_id)
+    print_json(status) if json else print_line(f"{status.id} is paused")
+    return 0
+
+
+@schedule.command()
+@in_loop
+async def resume(schedule_id: Id, json: Json = False) -> int:
+    """End a pause. Its due times get no runs."""
+    async with _connected() as client:
+        status = await client.resume(schedule_id)
+    print_json(status) if json else print_line(f"{status.id} runs next at {_time(status.next_run)} UTC")
+    return 0
+
+
+@schedule.command()
+@in_loop
+async def remove(schedule_id: Id, json: Json = False) -> int:
+    """Remove a schedule that was added at run time, or whose workers are gone."""
+    async with _connected() as client:
+        if not await client.remove(schedule_id):
+            raise no_schedule(schedule_id)
+    print_json({"removed": schedule_id}) if json else print_line(f"{schedule_id} is removed")
+    return 0
+
+
+@asynccontextmanager
+async def _connected() -> AsyncGenerator[ScheduleClient]:
+    async with open_store(remote_settings(), "schedule") as coord:
+        yield ScheduleClient(coord)
+
+
+def _print_table(found: list[ScheduleStatus], now: datetime) -> None:
+    counts = ("missed", "skipped")
+    table = PlainTable("schedule", "when", "next (UTC)", "last (UTC)", "state", *counts, numbers=counts)
+    for each in found:
+        last = (_time(each.last_run.due), each.last_run.state) if each.last_run else ("", "")
+        upcoming = "paused" if each.is_paused else _time(each.next_run)
+        table.add_row(each.id, each.when, upcoming, *last, str(each.missed), str(each.skipped))
+    make_console().print(table)
+    for each in found:
+        if each.error:
+            print_line(f"{each.id}: cannot submit runs: {each.error}")
+        elif each.next_run and (now - each.next_run).total_seconds() > ON_TIME_S:
+            print_line(f"{each.id}: its run is overdue; start a worker of its service")
+
+
+def _time(at: datetime | None) -> str:
+    return f"{at:%Y-%m-%d %H:%M:%S}" if at else ""

@@ -1,0 +1,445 @@
+"""`fogactors run <role>` and `fogactors up`: run until told to stop."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from dataclasses import replace
+from difflib import get_close_matches
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated, Literal, cast
+
+import anyio
+import typer
+
+from fogactors.cli.common import (
+    Imports,
+    Json,
+    checked_settings,
+    print_json,
+    print_line,
+    say,
+    state,
+    with_discovered,
+)
+from fogactors.cli.common import run as run_main
+from fogactors.cli.listen import Endpoint, listening, parse_address
+from fogactors.cli.unit import OPTION, unit_file
+from fogactors.config.container import memory_limit_mb, narrow
+from fogactors.config.load import masked
+from fogactors.config.settings import Settings
+from fogactors.core import Events
+from fogactors.errors import BusError, ConfigError, StoppedAtBoot
+from fogactors.journal import NAME as JOURNAL_FILE
+from fogactors.journal import Journal, copy
+from fogactors.messaging.session import Session
+from fogactors.messaging.subscriber import DRAIN_S
+from fogactors.observe.board import Board
+from fogactors.observe.log import Log
+from fogactors.observe.probe import probing
+from fogactors.roles import CONSOLE, ROLES, UP
+from fogactors.runtime.boot import Stopping, notify_ready
+from fogactors.runtime.connect import Embedded
+from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
+from fogactors.runtime.instance import INSTANCE_FILE, running_instance
+from fogactors.runtime.program import Program
+from fogactors.runtime.workers import stop_with
+from fogactors.service.service import Service, connecting_by_themselves, find_service
+from fogactors.store.schedules import service_of
+from fogactors.tasks.registry import default_registry
+
+Sync = Literal["full", "normal"]
+
+
+def run(
+    role: Annotated[str, typer.Argument(metavar="ROLE", help=f"One of: {', '.join(ROLES)}.")],
+    tier: Annotated[
+        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="For tier-executor; repeatable.")
+    ] = None,
+    imports: Imports = None,
+    parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
+) -> None:
+    """Run one role until SIGTERM or SIGINT, then drain."""
+    if parent is not None:
+        stop_with(parent)
+    if role not in ROLES:
+        near = get_close_matches(role, ROLES, n=1)
+        hint = f" (did you mean {near[0]}?)" if near else ""
+        raise ConfigError(f"there is no role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
+    settings = checked_settings(imports)
+    tiers = _tiers(settings, tier)
+    if role == "tier-executor" and tier is None:
+        names = ", ".join(each.name for each in settings.tiers)
+        raise ConfigError(f"name the tier that this executor is to serve with --tier: {names}")
+    if role == "metrics-sink" and settings.metrics.port == 0:
+        raise ConfigError("[metrics] port is 0: name the port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
+    if role == CONSOLE and (problem := _no_console(settings)):
+        raise ConfigError(problem)
+    service = find_service(settings.tasks.service) if role == "tier-executor" and settings.tasks.service else None
+    if not ROLES[role].runs_broker:
+        settings = with_discovered(settings, service.name if service else "")
+    _check_reached(settings)
+    roles = (role,) if ROLES[role].beats else ("heartbeat", role)
+    run_main(lambda: _serve(settings, roles, tiers, role, service, show=False))
+
+
+def worker(
+    service: Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The service, such as shop.jobs:shop.")],
+    tier: Annotated[
+        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Only tasks of this tier; repeatable.")
+    ] = None,
+    concurrency: Annotated[
+        int | None,
+        typer.Option(
+            "--concurrency",
+            "-n",
+            min=1,
+            max=10_000,
+            help="Tasks of a tier that run at once; for tasks that mostly wait.",
+        ),
+    ] = None,
+) -> None:
+    """Run the tasks, events and calls of a service until SIGTERM or SIGINT, then drain."""
+    found = find_service(service)
+    settings = checked_settings(urls={"bus": found.url, "coord": found.store})
+    settings = _with_slots(with_discovered(settings, found.name), concurrency)
+    _check_reached(settings)
+    roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
+    run_main(lambda: _serve(settings, roles, _tiers(settings, tier), f"worker-{found.name}", found, show=False))
+
+
+def up(
+    services: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[MODULE:NAME]...", help="Services whose workers run here, too, such as shop.jobs:shop."
+        ),
+    ] = None,
+    tier: Annotated[
+        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Executors for these only; repeatable.")
+    ] = None,
+    imports: Imports = None,
+    data: Annotated[
+        Path | None,
+        typer.Option("--data", metavar="DIR", help="The data directory; by default the one this project last used."),
+    ] = None,
+    memory: Annotated[bool, typer.Option("--memory", help="Keep all data in memory; it is lost on exit.")] = False,
+    sync: Annotated[
+        Sync, typer.Option("--sync", help="Data survives a power cut with `full`, and a crash with `normal`.")
+    ] = "full",
+    listen: Annotated[
+        str | None,
+        typer.Option("--listen", metavar="HOST:PORT", help="The broker's address; by default a port on 127.0.0.1."),
+    ] = None,
+    no_live: Annotated[bool, typer.Option("--no-live", help="Log lines instead of the live display.")] = False,
+    service_file: Annotated[
+        bool, typer.Option(OPTION, help="Print a unit file, with which systemd runs this command, and exit.")
+    ] = False,
+) -> None:
+    """Run in this process what it takes to run tasks, until SIGTERM or SIGINT, then drain."""
+    found = [find_service(each) for each in dict.fromkeys(services or ())]
+    _check_services(found)
+    settings = checked_settings(imports, is_client=False)
+    address = None if listen is None else parse_address(listen)
+    if (data is not None or memory or address) and not settings.bus.is_embedded:
+        raise ConfigError(
+            "--data, --memory and --listen apply to the embedded broker, but [bus] url specifies an external broker"
+        )
+    if data is not None and memory:
+        raise ConfigError("--data and --memory contradict each other; give one of them")
+    tiers = _tiers(settings, tier)
+    if service_file:
+        print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
+        return
+    for table in settings.schedules:
+        if (owner := service_of(table.name)) not in (each.name for each in found):
+            say(f'[schedules."{table.name}"]: service {owner} does not run here; start its worker, or correct the name')
+    default_registry.import_modules(settings.tasks.modules)
+    # An executor that knows no task would only hold up those of others.
+    roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
+    show = not no_live and sys.stdout.isatty()
+
+    async def main() -> int:
+        if not settings.bus.is_embedded:
+            return await _serve(settings, roles, tiers, "up", others=found, show=show)
+        async with _without_data() if memory else _with_data(data, found, sync) as (directory, journal):
+            endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
+            return await _serve(settings, roles, tiers, "up", others=found, show=show, journal=journal, at=endpoint)
+
+    run_main(main)
+
+
+def _check_reached(settings: Settings) -> None:
+    """Raise `ConfigError` for a broker inside this process, which only `fogactors up` shares with others."""
+    if settings.bus.is_embedded:
+        raise ConfigError(
+            "[bus] url is memory://, so nobody could submit a task to this process; start `fogactors up`, or name a "
+            "RabbitMQ by FOGACTORS_BUS__URL and a Redis by FOGACTORS_COORD__URL"
+        )
+
+
+def _check_services(services: Sequence[Service]) -> None:
+    """Raise `ConfigError` for services that cannot run beside each other, on the broker of this process."""
+    names = [each.name for each in services]
+    for each in services:
+        if names.count(each.name) > 1:
+            raise ConfigError(f"two services are named {each.name}; they would take each other's tasks")
+        if each.url is not None:
+            raise ConfigError(
+                f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
+            )
+
+
+def backup(
+    data: Annotated[Path, typer.Argument(metavar="DIR", help="The folder of `fogactors up --data`.")],
+    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new folder, from which `up --data` can go on.")],
+    json: Json = False,
+) -> None:
+    """Copy the data of `fogactors up`, also while it runs."""
+    size = copy(data, target)
+    if (data / INSTANCE_FILE).exists():  # A restored instance keeps its URL.
+        (target / INSTANCE_FILE).touch(mode=0o600)
+        shutil.copyfile(data / INSTANCE_FILE, target / INSTANCE_FILE)
+    if json:
+        print_json({"target": str(target), "bytes": size})
+    else:
+        print_line(f"{target}: {size / 2**20:.1f} MiB")
+
+
+@asynccontextmanager
+async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
+    """Yield the directory for the instance file of `--memory`, and no journal."""
+    directory = memory_directory()
+    if other := running_instance(directory / INSTANCE_FILE):
+        raise ConfigError(f"`fogactors up --memory` is already running in this directory as process {other.pid}")
+    yield directory, None
+
+
+@asynccontextmanager
+async def _with_data(
+    folder: Path | None, services: Sequence[Service], sync: Sync
+) -> AsyncGenerator[tuple[Path, Journal]]:
+    """Yield the data directory, by default the project's, and its open journal."""
+    async with AsyncExitStack() as stack:
+        try:
+            folder = folder or data_directory([each.name for each in services])
+            is_new = not await anyio.to_thread.run_sync(os.path.lexists, folder / JOURNAL_FILE)
+            journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
+        except ConfigError as error:
+            raise ConfigError(f"{error}; use --data DIR, or --memory to keep nothing") from error
+        if journal.set_aside is not None:
+            say(f"the journal was damaged; it is {journal.set_aside} now, and a new one begins")
+        say(f"its data is in {folder}{' (new, empty)' if is_new else ''}")
+        yield folder, journal
+
+
+def _with_slots(settings: Settings, slots: int | None) -> Settings:
+    """Return settings whose tiers run so many tasks at once that state no need of CPU or memory."""
+    if slots is None:
+        return settings
+    tiers = tuple(replace(tier, slots=slots) for tier in settings.tiers)
+    return replace(settings, tiers=tiers)
+
+
+def _tiers(settings: Settings, wanted: list[str] | None) -> tuple[str, ...] | None:
+    names = [tier.name for tier in settings.tiers]
+    unknown = next((name for name in wanted or () if name not in names), None)
+    if unknown is not None:
+        raise ConfigError(f"there is no tier {unknown!r}; [tiers] has: {', '.join(names)}")
+    return tuple(wanted) if wanted else None
+
+
+async def _serve(
+    settings: Settings,
+    roles: tuple[str, ...],
+    tiers: tuple[str, ...] | None,
+    name: str,
+    service: Service | None = None,
+    *,
+    others: Sequence[Service] = (),
+    show: bool,
+    journal: Journal | None = None,
+    at: Endpoint | None = None,
+) -> int:
+    if "tier-executor" in roles:
+        largest = [tier for tier in settings.tiers if tiers is None or tier.name in tiers][-1]
+        if text := narrow(largest.name, largest.memory_mb, memory_limit_mb()):
+            print(f"fogactors: {text}", file=sys.stderr)
+    hosted = list(filter(None, (service, *others)))
+    for each in hosted:
+        each.schedules.declared(settings.schedules)  # an invalid one is refused before any task starts
+    events = Events()
+    log = Log(settings.log.level, settings.log.format, node=settings.node.name, role=name)
+    if not show:  # the display has the terminal to itself, and shows what went wrong
+        log.attach(events)
+        log.show_logs()
+    broker = any(ROLES[role].runs_broker for role in roles)
+    # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
+    budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
+    stopping = Stopping(budget_s, None if broker else events)
+    async with anyio.create_task_group() as beside:
+        beside.start_soon(stopping.watch_signals)
+        with probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health:
+            async with (
+                connecting_by_themselves(settings, hosted, state.config),
+                service.resources(stopping.event) if service else nullcontext(),
+                Program.start(
+                    settings,
+                    roles,
+                    tiers=tiers,
+                    events=events,
+                    urgent=log.write_urgent,
+                    request_stop=stopping.request,
+                    stop=stopping.event,
+                    health=health,
+                    registry=service.registry if service else default_registry,
+                    needs=_needs(service),
+                    service=service and service.routes(settings),
+                    beside=tuple(each.name for each in others),
+                    journal=journal,
+                    is_reached=name == "up",
+                ) as program,
+                _messaging(service, program) if service else nullcontext(),
+                _reached_by_others(program, at, others) if at else nullcontext(settings) as reached,
+                _console(program, reached, name) if name in ("up", CONSOLE) else nullcontext(),
+                _working(program, others, stopping.event),
+            ):
+                if service and service.registry.names():
+                    await _declare(program, service)
+                    await service.start_scheduler(program)
+                await _until_stopped(program, events, stopping, name, show=show)
+        beside.cancel_scope.cancel()
+    return stopping.code
+
+
+def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
+    """Return the seconds that a stop may take. Events and calls drain after the tasks."""
+    return settings.shutdown.budget_s + (DRAIN_S if any(each and each.has_messaging for each in services) else 0.0)
+
+
+def _needs(service: Service | None) -> tuple[str, ...]:
+    """Return the roles of `[users]` whose part of the topology the worker of a service needs."""
+    if service is None:
+        return ()
+    return ("heartbeat", "task-worker") if service.registry.names() else ("heartbeat",)
+
+
+async def _declare(program: Program, service: Service) -> None:
+    """Declare a service's queues before its worker reports that it is up, for clients that may not declare them."""
+    bus = program.services.bus("declare", max_body=program.settings.bus.max_body_bytes)
+    try:
+        with suppress(BusError):  # its executors do the same, as soon as they can
+            await bus.open(timeout=1.0)
+            await bus.declare(service.routes(program.settings).topology)
+    finally:
+        with anyio.move_on_after(1.0, shield=True):
+            await bus.close()
+
+
+@asynccontextmanager
+async def _working(program: Program, services: Sequence[Service], stop: anyio.Event) -> AsyncGenerator[None]:
+    """Run the workers of services beside the roles of the program. On leaving their tasks drain."""
+    async with anyio.create_task_group() as workers:
+        for each in services:
+            workers.start_soon(_work, program, each, stop)
+        yield
+
+
+async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
+    # The broker is up already: it must not wait for the resources of a service.
+    with suppress(StoppedAtBoot), service.at_home():
+        async with service.resources(stop), _messaging(service, program):
+            if service.registry.names():
+                await _declare(program, service)
+                await program.add(service.routes(program.settings), service.registry)
+                await service.start_scheduler(program)
+            say(f"worker-{service.name} is up")
+            await stop.wait()
+            await program.drain()  # before the resources close
+
+
+@asynccontextmanager
+async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]:
+    """Handle the events and calls of a service. On leaving the tasks drain first, because they may need them."""
+    if not service.has_messaging:
+        yield
+        return
+    bus, name = program.settings.bus, f"{program.settings.node.name}-{service.name}-events"
+    async with (
+        Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes) as session,
+        service.serving(session, program.settings.coord.url, unknown_for_s=program.settings.tasks.unknown_for_s),
+    ):
+        yield
+        await program.drain()
+
+
+@asynccontextmanager
+async def _reached_by_others(
+    program: Program, endpoint: Endpoint, workers: Sequence[Service]
+) -> AsyncGenerator[Settings]:
+    """Serve the broker and the store of this process to other processes. Yield their connection settings."""
+    from fogactors.messaging.store_server import serving_store
+    from fogactors.ops.migrate import serving_migration  # here, because no other command needs them
+    from fogactors.ops.queues import serving_queues
+
+    services = cast("Embedded", program.services)
+    async with (
+        Session.open(program.settings.bus.url, "store") as session,
+        serving_store(session, services.store),
+        serving_migration(session, program.settings, services.broker, services.store),
+        serving_queues(session, services.broker),
+        listening(services.broker, endpoint, [each.name for each in workers]) as url,
+    ):
+        if not workers:
+            say("next, in another terminal: fogactors worker MODULE:NAME")
+        yield with_instance(program.settings, url)
+
+
+def _no_console(settings: Settings) -> str:
+    """Return why there can be no console; empty: there can."""
+    if not settings.console.port:
+        return "there is no console, because [console] port is 0"
+    if not all(map(find_spec, ("jinja2", "starlette", "uvicorn"))):
+        return "the console needs the extra [web]: pip install 'path/to/fogactors[web]'"
+    return ""
+
+
+@asynccontextmanager
+async def _console(program: Program, settings: Settings, name: str) -> AsyncGenerator[None]:
+    if problem := _no_console(settings):
+        say(problem)
+        yield
+        return
+    from fogactors.web.server import serving_console
+
+    async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
+        say(f"the console is at {url}")
+        program.links["console"] = url
+        yield
+
+
+async def _until_stopped(program: Program, events: Events, stopping: Stopping, name: str, *, show: bool) -> None:
+    if show:
+        async with anyio.create_task_group() as display:
+            display.start_soon(_live, program, events)
+            await stopping.event.wait()
+            display.cancel_scope.cancel()
+    else:
+        where = "" if program.services.is_embedded else f" on {masked(program.settings.bus.url)}"
+        print(f"fogactors: {name} is up{where} (stop with Ctrl-C or SIGTERM)", file=sys.stderr, flush=True)
+        notify_ready()
+        await stopping.event.wait()
+
+
+async def _live(program: Program, events: Events) -> None:
+    # Here, because a role without a terminal starts sooner without `rich`.
+    from fogactors.observe.console import live
+    from fogactors.observe.terminal import make_console
+
+    board = Board()
+    board.attach(events)
+    await live(program, board, console=make_console())

@@ -1,0 +1,169 @@
+"""`fogactors submit`: submit one task and print its result. On the embedded bus the command runs the task itself."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from typing import Annotated, Any
+
+import anyio
+import msgspec
+import typer
+from msgspec import Raw
+
+from fogactors.cli.common import (
+    Arguments,
+    ArgumentsJson,
+    Imports,
+    Json,
+    checked_settings,
+    print_json,
+    print_line,
+    say,
+    state,
+    task_arguments,
+    with_discovered,
+)
+from fogactors.cli.common import run as run_main
+from fogactors.config.settings import Settings
+from fogactors.core import Events
+from fogactors.errors import ConfigError
+from fogactors.messages import Priority, TaskResult
+from fogactors.observe.log import Log
+from fogactors.roles import WORK
+from fogactors.runtime.boot import Stopping
+from fogactors.runtime.program import Program
+from fogactors.service.service import Service, connecting_by_themselves, find_service
+from fogactors.tasks.client.submitter import Handle, Submitter
+from fogactors.tasks.registry import default_registry
+from fogactors.tasks.task import TaskDef
+
+EXIT_FAILED = 1
+
+
+def submit(
+    name: Annotated[str, typer.Argument(metavar="TASK", help="The task's name, e.g. package.module.function.")],
+    arguments: Arguments = None,
+    args: ArgumentsJson = None,
+    imports: Imports = None,
+    service: Annotated[
+        str | None,
+        typer.Option("--service", "-s", metavar="MODULE:NAME", help="The service whose task it is, such as shop:shop."),
+    ] = None,
+    priority: Annotated[Priority | None, typer.Option(help="Instead of the task's own.")] = None,
+    tier: Annotated[str | None, typer.Option(help="A tier of actors.toml.")] = None,
+    key: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Idempotency key: a second submit with it makes no second task.")
+    ] = None,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the result.")] = 60.0,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Print the task's id and leave; see `where`.")] = False,
+    json: Json = False,
+) -> None:
+    """Submit a task and print its result.
+
+    Exits 1 when the task fails."""
+    found = find_service(service) if service else None
+    settings = checked_settings(imports, {"bus": found.url, "coord": found.store} if found else None)
+    settings = anyio.run(found.discover, settings) if found else with_discovered(settings)
+    if no_wait and settings.bus.is_embedded:
+        raise ConfigError(
+            "[bus] url is memory://, so the task would end with this command; --no-wait needs a `fogactors up` or a "
+            "RabbitMQ"
+        )
+    wait_s = None if no_wait else timeout
+    raw = Raw(msgspec.json.encode(task_arguments(arguments, args)))
+    default_registry.import_modules(settings.tasks.modules)
+    given = {"priority": priority, "tier": tier, "idempotency_key": key}
+    options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    if found is not None:
+        definition = found.registry.get(_full_name(found, name)).options(**options)
+        args_, kwargs = definition.decode_args(raw)
+        run_main(lambda: _submit_to(settings, found, definition, args_, kwargs, wait_s, json))
+    elif name in default_registry.names() or settings.bus.is_embedded:
+        definition = default_registry.get(name).options(**options)
+        args_, kwargs = definition.decode_args(raw)  # refused before it is submitted
+        run_main(lambda: _submit(settings, lambda to: to.submit(definition, *args_, **kwargs), wait_s, json))
+    elif tier is None:
+        # The tier of a task is known only from its module.
+        raise ConfigError(f"{name} is not imported here; name its module with --import, or its tier with --tier")
+    else:
+        run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), wait_s, json))
+
+
+def _full_name(service: Service, name: str) -> str:
+    """Return the name of a task, which may be given without its module."""
+    return next((each for each in service.registry.names() if each.endswith(f".{name}")), name)
+
+
+async def _submit_to(
+    settings: Settings,
+    service: Service,
+    task: TaskDef[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    wait_s: float | None,
+    json: bool,
+) -> int:
+    hosting = nullcontext() if settings.bus.is_embedded else connecting_by_themselves(settings, [service], state.config)
+    async with hosting, service:
+        handle = await service.submit(task, *args, **kwargs)
+        if wait_s is None:
+            return _print_id(handle, json)
+        return _print(await handle.outcome(wait_s), json)
+
+
+def _print_id(handle: Handle[Any], json: bool) -> int:
+    print_json({"task_id": handle.id}) if json else print_line(handle.id)
+    return 0
+
+
+async def _submit(
+    settings: Settings, submit: Callable[[Submitter], Awaitable[Handle[Any]]], wait_s: float | None, json: bool
+) -> int:
+    events = Events()
+    log = Log("warning", settings.log.format, node=settings.node.name, role="submit")
+    log.attach(events)
+    stopping = Stopping(settings.shutdown.budget_s, events)
+    handle: Handle[Any] | None = None
+    result: TaskResult | None = None
+    # On the embedded bus nobody else would run the task.
+    roles = WORK if settings.bus.is_embedded else ()
+    async with anyio.create_task_group() as beside:
+        beside.start_soon(stopping.watch_signals)
+        async with (
+            Program.start(settings, roles, events=events, urgent=log.write_urgent, stop=stopping.event) as program,
+            program.submitter() as submitter,
+            anyio.create_task_group() as work,
+        ):
+
+            async def leave_on_stop() -> None:
+                await stopping.event.wait()
+                work.cancel_scope.cancel()
+
+            work.start_soon(leave_on_stop)
+            handle = await submit(submitter)
+            if wait_s is not None:
+                result = await handle.outcome(wait_s)
+            work.cancel_scope.cancel()
+        beside.cancel_scope.cancel()
+    if wait_s is None and handle is not None:
+        return _print_id(handle, json)
+    if result is None:
+        say("stopped before the task ended")
+        return stopping.code or EXIT_FAILED
+    return _print(result, json)
+
+
+def _print(result: TaskResult, json: bool) -> int:
+    if json:
+        print_json(result)
+    elif result.note is not None:
+        say(f"{result.name} succeeded, its value could not be stored: {result.note}")
+    elif result.state == "succeeded":
+        print_json(Raw(bytes(result.value or b"null")))
+    else:
+        error = f"{result.error.type}: {result.error.message}" if result.error else "no reason given"
+        attempts = "1 attempt" if result.attempts == 1 else f"{result.attempts} attempts"
+        name = result.name or result.task_id  # a task that was cancelled by its id has no name
+        say(f"{name} {result.state} after {attempts}: {error}")
+    return 0 if result.state == "succeeded" else EXIT_FAILED

@@ -1,0 +1,117 @@
+"""`fogactors topology`: show, apply, compare and export exchanges, queues, bindings and policies."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+import typer
+
+from fogactors.cli.common import (
+    Json,
+    OutFile,
+    in_loop,
+    load_settings,
+    output_file,
+    print_json,
+    print_line,
+    remote_settings,
+    say,
+)
+from fogactors.config.cluster import boot_definitions
+from fogactors.config.topology import topology_of
+from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.ops.topology import apply_topology, diff_topology
+from fogactors.wire import Topology
+from fogactors.wire.definitions import definitions, policy_definition
+
+EXIT_DIFFERENT = 2
+
+topology = typer.Typer(help="Show, apply, compare and export exchanges, queues and policies.", no_args_is_help=True)
+
+
+@topology.command()
+def show(json: Json = False) -> None:
+    """Show the exchanges, queues and policies that actors.toml describes.
+
+    Asks no broker."""
+    wanted = topology_of(load_settings())
+    if json:
+        print_json(definitions(wanted, "/fog"))
+        return
+    console = make_console()
+    table = PlainTable("exchange", "type")
+    for exchange in wanted.exchanges:
+        table.add_row(exchange.name, exchange.type)
+    console.print(table, "")
+    table = PlainTable("queue", "type", "bound to")
+    policies: dict[str, list[str]] = {}
+    for queue in (*wanted.queues, *(family.queue for family in wanted.families)):
+        bound = ", ".join(f"{each.exchange} {each.key}".strip() for each in wanted.bindings if each.queue == queue.name)
+        table.add_row(queue.name, queue.type, bound)
+        policy = "\n".join(
+            f"{key} {'(default)' if value == '' else value}" for key, value in policy_definition(queue).items()
+        )
+        policies.setdefault(policy, []).append(queue.name)
+    console.print(table, "")
+    # The names of a long queue and its delay queue do not fit into one line of 80 columns.
+    table = PlainTable("policy", "of the queues", wrapped=("policy", "of the queues"))
+    for policy, queues in policies.items():
+        table.add_row(policy + "\n", "\n".join(queues) + "\n")
+    console.print(table)
+
+
+@topology.command()
+@in_loop
+async def apply(
+    create_vhost: Annotated[bool, typer.Option("--create-vhost", help="Create the virtual host first.")] = False,
+    json: Json = False,
+) -> int:
+    """Create missing exchanges, queues and bindings at the broker, and update its policies.
+
+    It can be repeated. Exits 2 when a difference is left."""
+    done = await apply_topology(remote_settings(), create_vhost=create_vhost)
+    if json:
+        print_json({"mended": done.mended, "left": done.left})
+    else:
+        mended = f"{done.mended} differences mended" if done.mended or done.left else "all there already"
+        print(f"{_count(done.topology)}: {mended}")
+        for each in done.left:  # a policy of the operator takes precedence over ours
+            print_line(f"not mended: {each}")
+    return EXIT_DIFFERENT if done.left else 0
+
+
+@topology.command()
+@in_loop
+async def diff(json: Json = False) -> int:
+    """List the differences between actors.toml and the broker.
+
+    Exits 2 when there is one."""
+    settings = remote_settings()
+    found = await diff_topology(settings)
+    if json:
+        print_json(found)
+    else:
+        for each in found:
+            print_line(str(each))
+        if not found:
+            print(f"{_count(topology_of(settings))}: no difference")
+    return EXIT_DIFFERENT if found else 0
+
+
+def _count(wanted: Topology) -> str:
+    return f"{len(wanted.exchanges)} exchanges, {len(wanted.queues)} queues, {len(wanted.bindings)} bindings"
+
+
+@topology.command()
+def export(out: OutFile = None) -> None:
+    """Print definitions.json for a broker that loads it at boot, with users and hashed passwords."""
+    found, added = boot_definitions(load_settings())
+    if added:
+        say(f"[users] has no passwords, so the administrators in it are the logins of [bus]: {', '.join(added)}")
+    text = msgspec.json.format(msgspec.json.encode(found))
+    if out is None:
+        print(text.decode())
+        return
+    with output_file(out) as write:
+        write(text)

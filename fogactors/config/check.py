@@ -1,0 +1,150 @@
+"""Check settings for `fogactors check`: contradictions, unwise combinations, and task modules that cannot be imported.
+
+Each rule is a function of the settings; only `unimportable`, `overlong` and `unrunnable` also need the task modules.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Literal
+
+from fogactors.config.settings import Settings, conflicts
+from fogactors.errors import FogError
+from fogactors.roles.base import DRAIN_MARGIN_S
+from fogactors.service.service import Service
+from fogactors.tasks.registry import Registry, default_registry
+from fogactors.tasks.task import TaskDef
+from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.times import too_long
+
+SILENT_CLIENT_S: Final = 90.0
+"""The longest time until the broker notices a silent client and delivers its tasks again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A problem with a dotted key: an `error` prevents the start, with a `warning` the program may not work as
+    meant."""
+
+    level: Literal["error", "warning"]
+    key: str
+    text: str
+
+
+def check(settings: Settings) -> list[Finding]:
+    """Return all problems, errors first. Imports the task modules."""
+    findings = [Finding("error", keys[0], text) for keys, text in conflicts(settings)]
+    for rule in (_shutdown, _heartbeat, _ports, _backoff, _results, unimportable, overlong):
+        findings.extend(rule(settings))
+    return sorted(findings, key=lambda finding: finding.level)
+
+
+def _shutdown(settings: Settings) -> Iterator[Finding]:
+    budget_s, drain_s = settings.shutdown.budget_s, settings.executor.drain_s
+    if drain_s < budget_s < drain_s + DRAIN_MARGIN_S:
+        text = (
+            f"{budget_s} leaves less than {DRAIN_MARGIN_S:g} s after [executor] drain_s = {drain_s}; what does not "
+            "finish in the drain may not be handed back in time, and is then delivered again at the cost of an attempt"
+        )
+        yield Finding("warning", "shutdown.budget_s", text)
+
+
+def _heartbeat(settings: Settings) -> Iterator[Finding]:
+    beat = settings.heartbeat
+    if beat.ttl_s < 2 * beat.interval_s:
+        text = f"{beat.ttl_s} is less than twice interval_s = {beat.interval_s}; one late beat would look like a crash"
+        yield Finding("error", "heartbeat.ttl_s", text)
+    if beat.loop_dead_s < beat.loop_blocked_s:
+        text = f"{beat.loop_dead_s} is less than loop_blocked_s = {beat.loop_blocked_s}; there would be no warning"
+        yield Finding("error", "heartbeat.loop_dead_s", text)
+
+
+def _ports(settings: Settings) -> Iterator[Finding]:
+    probe, metrics = settings.probe, settings.metrics
+    if metrics.port and (metrics.host, metrics.port) == (probe.host, probe.port):
+        yield Finding("error", "metrics.port", f"{metrics.port} is [probe] port as well; the sink needs both")
+
+
+def _backoff(settings: Settings) -> Iterator[Finding]:
+    supervision = settings.supervision
+    first_s, max_s = supervision.backoff_first_s, supervision.backoff_max_s
+    if max_s < first_s:
+        yield Finding("error", "supervision.backoff_max_s", f"{max_s} is less than backoff_first_s = {first_s}")
+
+
+def _results(settings: Settings) -> Iterator[Finding]:
+    coord, bus = settings.coord, settings.bus
+    if coord.result_ttl_s <= SILENT_CLIENT_S:
+        text = (
+            f"{coord.result_ttl_s} is not more than the {SILENT_CLIENT_S:g} s in which the broker notices a silent "
+            "worker; a task delivered again later would be recorded a second time"
+        )
+        yield Finding("warning", "coord.result_ttl_s", text)
+    if coord.result_inline_bytes > bus.max_body_bytes:
+        text = (
+            f"{coord.result_inline_bytes} is more than [bus] max_body_bytes = {bus.max_body_bytes}; such a result "
+            "could not be kept on the bus while Redis is unavailable"
+        )
+        yield Finding("warning", "coord.result_inline_bytes", text)
+
+
+def unimportable(settings: Settings) -> Iterator[Finding]:
+    """Find task modules that raise when they are imported."""
+    for name in settings.tasks.modules:
+        try:
+            importlib.import_module(name)
+        except (Exception, SystemExit) as error:  # a module may call sys.exit
+            lines = str(error).splitlines() or [""]
+            yield Finding("error", "tasks.modules", f"cannot import {name}: {type(error).__name__}: {lines[0]}")
+
+
+def overlong(settings: Settings, registry: Registry = default_registry) -> Iterator[Finding]:
+    """Find tasks with a longer time limit than the broker waits for them."""
+    for definition in registry.definitions():
+        problem = too_long(definition.time_limit, settings.bus.max_time_limit_s)
+        if problem is not None:
+            yield Finding("error", "bus.consumer_timeout_s", f"task {definition.name}: {problem}")
+
+
+def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = ()) -> Iterator[Finding]:
+    """Find tasks, event handlers, calls and schedules that can never run.
+
+    Args:
+        settings: the settings. Their task modules must have been imported.
+        tiers: the tiers that the settings define.
+        services: services to check in addition to those in the task modules.
+    """
+    yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
+    for service in dict.fromkeys([*services, *_services_in(settings.tasks.modules)]):
+        key = f"service {service.name}"
+        yield from _unrunnable_tasks(key, service.registry, tiers)
+        yield from overlong(settings, service.registry)
+        for handler in service.handlers:
+            yield from _failure(key, handler.ready)
+        yield from _failure(key, partial(service.schedules.declared, settings.schedules))
+
+
+def _services_in(modules: Iterable[str]) -> Iterator[Service]:
+    for module in filter(None, map(sys.modules.get, modules)):
+        for value in list(vars(module).values()):
+            # `isinstance` would evaluate lazy proxies, such as Django's settings.
+            owner: Any = value.service if TaskDef in type(value).__mro__ else value
+            if Service in type(owner).__mro__:
+                yield owner
+
+
+def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Finding]:
+    for definition in registry.definitions():
+        yield from _failure(key, definition.ready)
+        yield from _failure(key, partial(tiers.select, *definition.needs), f"task {definition.name}: ")
+
+
+def _failure(key: str, validate: Callable[[], object], prefix: str = "") -> Iterator[Finding]:
+    try:
+        validate()
+    except FogError as error:
+        yield Finding("error", key, f"{prefix}{error}")

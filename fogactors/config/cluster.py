@@ -1,0 +1,68 @@
+"""Make the configuration of a RabbitMQ node, and the definitions that it imports, from the settings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from fogactors.bus.hosts import parse_hosts
+from fogactors.cluster.config import ClusterConfig, node_name
+from fogactors.config.settings import Settings, users_of
+from fogactors.config.topology import topology_of
+from fogactors.wire.access import User, user_definitions
+from fogactors.wire.definitions import definitions
+
+
+def cluster_config(settings: Settings) -> ClusterConfig | None:
+    """Return the sentinel's configuration; None: this host is not a node of the cluster."""
+    given = settings.cluster
+    node, nodes = node_name(given.node), tuple(node_name(each) for each in given.nodes)
+    if node not in nodes:
+        return None
+    changed: dict[str, Any] = {
+        "node": node,
+        "nodes": nodes,
+        "data_dir": Path(given.data_dir),
+        "cookie_file": Path(given.cookie_file) if given.cookie_file else None,
+        "network": IPv4Network(given.network) if given.network else None,
+    }
+    return ClusterConfig(**(asdict(given) | changed))
+
+
+def broker_definitions(settings: Settings, *, queues: bool) -> Mapping[str, Any]:
+    """Return what RabbitMQ imports: the virtual host of `[bus] url`, users, permissions, policies and exchanges, and
+    with `queues` also queues and bindings."""
+    vhost = _vhost(settings)
+    whole = definitions(topology_of(settings), vhost)
+    if not queues:
+        whole |= {"queues": [], "bindings": []}
+    users = users_of(settings)
+    return whole | user_definitions(users, [tier.name for tier in settings.tiers], vhost)
+
+
+def boot_definitions(settings: Settings) -> tuple[Mapping[str, Any], list[str]]:
+    """Return what a blank RabbitMQ can load at its first boot, and the users that were added for that.
+
+    A broker that loads definitions creates no user itself, not even `guest`. So if `[users]` has no passwords, the
+    logins of `[bus] management_url` and `url` become administrators, by default `guest`.
+    """
+    whole = broker_definitions(settings, queues=True)
+    if whole["users"]:
+        return whole, []
+    management = urlsplit(settings.bus.management_url)
+    logins = {unquote(management.username or ""): unquote(management.password or "")}
+    if not settings.bus.is_embedded:
+        broker = parse_hosts(settings.bus.url)
+        logins[broker.user] = broker.password
+    logins = {name: password for name, password in logins.items() if password} or {"guest": "guest"}
+    admins = [User(name, ("admin",), password=password) for name, password in logins.items()]
+    users = user_definitions(admins, [tier.name for tier in settings.tiers], _vhost(settings))
+    return {**whole, **users}, list(logins)
+
+
+def _vhost(settings: Settings) -> str:
+    return "/fog" if settings.bus.is_embedded else parse_hosts(settings.bus.url).vhost

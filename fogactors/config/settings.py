@@ -1,0 +1,657 @@
+"""The settings of a process, and `load`, which reads them from `actors.toml`, the environment and secret files.
+
+A class is a table, a field its key, and the type has the range; `actors.toml` at the root of the repository explains
+each key. `conflicts` are values that contradict each other, and `load` refuses them. Rules for values that are only
+unwise, or that need the task modules, are in `fogactors.config.check`.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from ipaddress import IPv4Network
+from pathlib import Path
+from types import MappingProxyType
+from typing import Annotated, Any, Final, Literal, cast, get_args
+from urllib.parse import quote, urlencode, urlsplit
+
+from msgspec import Meta
+
+from fogactors.bus.hosts import parse_hosts
+from fogactors.config.load import dotted, load_tables, wrong
+from fogactors.config.topology import (
+    Conflict,
+    ExchangeSettings,
+    PolicySettings,
+    QueueSettings,
+    task_queues,
+    topology_conflicts,
+)
+from fogactors.errors import ConfigError
+from fogactors.messages import Reason
+from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
+from fogactors.store.schedules import Missed, Overlap, Timing
+from fogactors.store.steps import STEP_TTL_S
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.history import HistoryConfig
+from fogactors.tasks.limits import LEASE_S
+from fogactors.tasks.replay import DlqPolicy
+from fogactors.tasks.tiers import Tier
+from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, longest_s
+from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
+from fogactors.wire.topology import CONSUMER_TIMEOUT_S, EVENTS_MAX_LENGTH
+from fogactors.wire.url import MEMORY, with_quoted_login
+
+DEFAULT_FILE: Final = "actors.toml"
+URL_VARIABLE: Final = "FOGACTORS_URL"
+"""Names the broker and the store of a client."""
+
+CONSOLE_PORT: Final = 8460
+
+Name = Annotated[
+    str,
+    Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
+]
+Service = Annotated[
+    str,
+    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
+]
+ScheduleId = Annotated[
+    str,
+    Meta(pattern=r"^[a-z0-9_-]{1,50}/[A-Za-z0-9_.:@-]{1,100}\Z", description='"<service>/<name>", as in "shop/report"'),
+]
+Sha256 = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hexadecimal digits")]
+Secret = Annotated[str, Meta(pattern=r"^(.{12,})?\Z", description="at least 12 characters")]
+PublicUrl = Annotated[
+    str,
+    Meta(
+        pattern=r"^(https?://[a-z0-9.-]+(:\d+)?(/[A-Za-z0-9._~-]+)*/?)?\Z",
+        description="a URL such as https://example.org/fog",
+    ),
+]
+
+
+def _host_name() -> str:
+    """Return this host's name up to the first dot: node names are one word of a routing key."""
+    return socket.gethostname().partition(".")[0] or "localhost"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSettings:
+    name: Name = ""
+    user: str = ""
+    memory_mb: Annotated[int, Meta(ge=0)] = 0
+
+    def __post_init__(self) -> None:
+        if not self.name:
+            object.__setattr__(self, "name", _host_name())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BusSettings:
+    url: str = field(default=MEMORY, repr=False)  # it may have a password
+    management_url: str = field(default="", repr=False)
+    boot_wait_s: Delay = 10.0
+    setup_wait_s: Delay = 0.0
+    reconnect_max_s: Seconds = 0.25
+    publish_timeout_s: Seconds = 10.0
+    consumer_timeout_s: Annotated[float, Meta(gt=SETTLE_MARGIN_S, le=YEAR_S)] = CONSUMER_TIMEOUT_S
+    max_body_bytes: Count = 1_048_576
+
+    @property
+    def max_time_limit_s(self) -> float:
+        """The largest time limit that a task may have."""
+        return longest_s(self.consumer_timeout_s)
+
+    @property
+    def is_embedded(self) -> bool:
+        """Return whether the broker is in this process."""
+        return self.url.startswith("memory:")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CoordSettings:
+    url: str = field(default=MEMORY, repr=False)  # it may have a password
+    result_ttl_s: Seconds = 900.0
+    result_inline_bytes: Count = 65_536
+    idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
+    step_ttl_s: Seconds = STEP_TTL_S
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TlsSettings:
+    enabled: bool = False
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+
+
+DEFAULT_TIERS: Final = (
+    Tier(name="light", cpu=0.5, memory_mb=512, slots=4),
+    Tier(name="medium", cpu=0.75, memory_mb=768, slots=2),
+    Tier(name="heavy", cpu=1.0, memory_mb=1024, slots=2),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExecutorSettings:
+    look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = 1
+    guarantee_every: Annotated[int, Meta(ge=2)] = 10
+    help_after_s: Delay = 0.25
+    help_grace_s: Seconds = 1.0
+    drain_s: Seconds = 20.0
+    watchdog_s: Seconds = 10.0
+    feed: Literal["each", "off"] = "each"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TasksSettings:
+    modules: tuple[str, ...] = ()
+    service: str = ""
+    time_limit_s: Seconds = 1500.0
+    recycle_after: Count = 200
+    process_start_s: Seconds = 20.0
+    unknown_for_s: Delay = UNKNOWN_FOR_S
+    limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = LEASE_S
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SupervisionSettings:
+    intensity: Annotated[int, Meta(ge=0)] = 3
+    period_s: Seconds = 5.0
+    backoff_first_s: Seconds = 0.2
+    backoff_max_s: Seconds = 30.0
+    mailbox: Count = 1000
+
+
+# Not `HeartbeatConfig` and `MetricsConfig`: importing the roles would double the time that a command takes to start.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatSettings:
+    interval_s: Seconds = 30.0
+    ttl_s: Seconds = 90.0
+    loop_blocked_s: Seconds = 30.0
+    loop_dead_s: Seconds = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeSettings:
+    host: str = "127.0.0.1"
+    port: Port = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MetricsSettings(ProbeSettings):
+    interval_s: Delay = 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleSettings:
+    host: str = "127.0.0.1"
+    port: Port = CONSOLE_PORT
+    url: PublicUrl = ""
+    token: Secret = field(default="", repr=False)
+    hide: tuple[str, ...] = ("*password*", "*secret*", "*token*")
+    cert_file: str = ""
+    key_file: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleUserSettings:
+    """A person who signs in to the console. Without a password they cannot."""
+
+    name: str
+    role: Literal["viewer", "operator"] = "viewer"
+    password: Secret = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterSettings:
+    """`fogactors.config.cluster` makes the sentinel's `ClusterConfig` of it."""
+
+    nodes: tuple[str, ...] = ("rabbitmq1", "rabbitmq2", "rabbitmq3")
+    node: str = ""
+    data_dir: str = "/var/lib/rabbitmq/mnesia"
+    cookie_file: str = ""
+    server: str = "rabbitmq-server"
+    command: tuple[str, ...] = ()
+    epmd_port: Annotated[int, Meta(ge=1, le=65_535)] = 4369
+    network: str = ""
+    redis_wait_s: Seconds = 120.0
+    master_wait_s: Seconds = 180.0
+    reach_tries: Count = 30
+    reach_every_s: Seconds = 5.0
+    boot_s: Seconds = 300.0
+    forgotten_s: Seconds = 30.0
+    watch_s: Seconds = 30.0
+    lease_s: Seconds = 15.0
+    stop_wait_s: Seconds = 150.0
+    stop_drain_s: Seconds = 30.0
+    stop_s: Seconds = 60.0
+
+    def __post_init__(self) -> None:
+        if not self.node:
+            object.__setattr__(self, "node", _host_name())
+
+    @property
+    def stop_budget_s(self) -> float:
+        """The longest that an orderly stop may take, with 30 s to spare."""
+        return self.stop_wait_s + self.stop_drain_s + self.stop_s + 30.0
+
+
+_KEEP: Final = DlqPolicy()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DlqSettings:
+    """A policy for each reason, and the age limit of the stream, which the broker takes in whole seconds."""
+
+    retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = 604_800
+    failed: DlqPolicy = _KEEP
+    time_limit: DlqPolicy = _KEEP
+    memory_limit: DlqPolicy = _KEEP
+    expired: DlqPolicy = _KEEP
+    worker_lost: DlqPolicy = _KEEP
+    unknown_task: DlqPolicy = _KEEP
+    bad_arguments: DlqPolicy = _KEEP
+    malformed: DlqPolicy = _KEEP
+    rejected: DlqPolicy = _KEEP
+    unrecorded: DlqPolicy = _KEEP
+
+    def by_reason(self) -> dict[Reason, DlqPolicy]:
+        return {reason: getattr(self, reason) for reason in get_args(Reason)}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventsSettings:
+    max_length: Count = EVENTS_MAX_LENGTH
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleSettings:
+    """A schedule of a service. `Service.every` describes the keys."""
+
+    name: ScheduleId
+    task: str
+    args: dict[str, Any] | None = None
+    cron: str = ""
+    every_s: Delay = 0.0
+    tz: str = Timing().tz
+    overlap: Overlap = Timing().overlap
+    missed: Missed = Timing().missed
+    missed_within_s: Seconds = Timing().missed_within_s
+    missed_max: Count = Timing().missed_max
+
+    def timing(self) -> Timing:
+        """Return its due times and policies. Raises `ConfigError`."""
+        from fogactors.tasks.schedules.timing import make_timing  # here, because most commands need no cron
+
+        if bool(self.cron) == bool(self.every_s):
+            raise ConfigError("give either cron or every_s")
+        options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
+        return make_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UserSettings:
+    """A user of the broker and of Redis. `fogactors.wire.access` derives its permissions from its roles.
+
+    Without `login` it has the name of its table. Without a password it does not exist; `password_sha256` is enough to
+    make Redis' ACL file.
+    """
+
+    name: str
+    roles: tuple[str, ...]
+    tiers: tuple[str, ...] = ()
+    services: tuple[Service, ...] = ()
+    login: Name = ""
+    password: str = field(default="", repr=False)
+    password_sha256: Sha256 = field(default="", repr=False)
+
+    @property
+    def login_name(self) -> str:
+        return self.login or self.name
+
+
+DEFAULT_USERS: Final = (
+    UserSettings(name="admin", roles=("admin",)),
+    UserSettings(name="operator", roles=("operator",)),
+    UserSettings(name="sentinel", roles=("node-sentinel",)),
+    UserSettings(name="worker1", roles=("tier-executor",), tiers=("light",)),
+    UserSettings(name="worker2", roles=("tier-executor",), tiers=("medium",)),
+    UserSettings(name="worker3", roles=("tier-executor",), tiers=("heavy",)),
+    UserSettings(name="reaper", roles=("dlq-reaper",)),
+    UserSettings(name="metrics", roles=("metrics-sink",)),
+    UserSettings(name="submitter", roles=("submitter",)),
+    UserSettings(name="redis", roles=("redis-admin",)),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpSettings:
+    password: Secret = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShutdownSettings:
+    budget_s: Seconds = 30.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogSettings:
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    format: Literal["auto", "text", "json"] = "auto"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """All tables. `Settings()` has the defaults.
+
+    Attributes:
+        provenance: The source of each dotted key: `default`, the file's path, or a variable. Comparisons ignore it.
+    """
+
+    node: NodeSettings = field(default_factory=NodeSettings)
+    bus: BusSettings = BusSettings()
+    coord: CoordSettings = CoordSettings()
+    tls: TlsSettings = TlsSettings()
+    tiers: tuple[Tier, ...] = DEFAULT_TIERS
+    executor: ExecutorSettings = ExecutorSettings()
+    tasks: TasksSettings = TasksSettings()
+    supervision: SupervisionSettings = SupervisionSettings()
+    heartbeat: HeartbeatSettings = HeartbeatSettings()
+    probe: ProbeSettings = ProbeSettings()
+    metrics: MetricsSettings = MetricsSettings()
+    history: HistoryConfig = field(default_factory=HistoryConfig)
+    up: UpSettings = UpSettings()
+    console: ConsoleSettings = ConsoleSettings()
+    console_users: tuple[ConsoleUserSettings, ...] = ()
+    cluster: ClusterSettings = field(default_factory=ClusterSettings)
+    dlq: DlqSettings = DlqSettings()
+    events: EventsSettings = EventsSettings()
+    exchanges: tuple[ExchangeSettings, ...] = ()
+    queues: tuple[QueueSettings, ...] = ()
+    policies: tuple[PolicySettings, ...] = ()
+    schedules: tuple[ScheduleSettings, ...] = ()
+    users: tuple[UserSettings, ...] = DEFAULT_USERS
+    shutdown: ShutdownSettings = ShutdownSettings()
+    log: LogSettings = LogSettings()
+    provenance: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
+
+    def items(self) -> Iterator[tuple[str, object]]:
+        """Yield each dotted key with its value, such as `executor.drain_s`, `tiers.light.cpu` and
+        `dlq.failed.max_replays`, in the order of the file."""
+        for table in fields(self):
+            if isinstance(rows := getattr(self, table.name), tuple):
+                for row in cast("tuple[Any, ...]", rows):
+                    yield from _items(dotted(table.name, row.name), row, without="name")
+            elif table.name != "provenance":
+                yield from _items(table.name, getattr(self, table.name))
+
+    @property
+    def is_unconfigured(self) -> bool:
+        """Whether the broker is `memory://` by default, or from a copy of the sample file, rather than by choice."""
+        return self.bus.url == self.coord.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
+
+    def source(self, key: str) -> str:
+        """Return where the value of a dotted key comes from."""
+        return self.provenance.get(key, "default")
+
+
+def _items(prefix: str, table: Any, without: str = "") -> Iterator[tuple[str, object]]:
+    for key in fields(table):
+        value = getattr(table, key.name)
+        if is_dataclass(value):
+            yield from _items(f"{prefix}.{key.name}", value)
+        elif key.name != without:
+            yield f"{prefix}.{key.name}", value
+
+
+# -- load
+
+
+def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Settings:
+    """Read the settings: the environment (`FOGACTORS_<TABLE>__<KEY>`, or the same with `_FILE` for a file that holds
+    the value) wins over the file, and the file over the defaults. `FOGACTORS_URL` names the broker and the store where
+    nothing else does.
+
+    Args:
+        path: None: `actors.toml` in the working directory.
+        default_ok: Whether that file may be missing.
+
+    Raises:
+        ConfigError: One line with the source, the table, the key and what is wrong.
+    """
+    if path is None and (Path(DEFAULT_FILE).exists() or not default_ok):
+        path = Path(DEFAULT_FILE)
+    tables, provenance = load_tables(Settings, path, env)
+    settings = _with_url(Settings(**tables, provenance=MappingProxyType(provenance)), env.get(URL_VARIABLE, ""))
+    for keys, text in conflicts(settings):
+        # Name the source of a key that was set, not of a default.
+        source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
+        raise wrong(source, keys[0], text)
+    return _with_complete_urls(settings)
+
+
+def with_urls(env: Mapping[str, str], *, bus: str | None = None, coord: str | None = None) -> dict[str, str]:
+    """Return the environment with these URLs instead of its own, where they are given."""
+    found = dict(env)
+    for table, url in (("BUS", bus), ("COORD", coord)):
+        if url is not None:
+            found.pop(f"FOGACTORS_{table}__URL_FILE", None)
+            found[f"FOGACTORS_{table}__URL"] = url
+    return found
+
+
+def _with_url(settings: Settings, url: str) -> Settings:
+    """Return settings that use this URL where they name no broker or no store: by default, or in a copy of the sample
+    file. `memory://` in a variable or in the code is a choice, and so is `memory://shop`."""
+    unnamed: list[str] = []
+    for table, each in (("bus", settings.bus.url), ("coord", settings.coord.url)):
+        if each == MEMORY and not settings.source(f"{table}.url").startswith("FOGACTORS_"):
+            unnamed.append(table)
+        elif each.startswith(MEMORY):
+            return settings
+    if not url:
+        return settings
+    changes: dict[str, Any] = {table: replace(getattr(settings, table), url=url) for table in unnamed}
+    sources = {f"{table}.url": URL_VARIABLE for table in unnamed}
+    return replace(settings, **changes, provenance=MappingProxyType({**settings.provenance, **sources}))
+
+
+def _with_complete_urls(settings: Settings) -> Settings:
+    """Add the login of `[node] user` to the URLs, and the options of `[tls]`."""
+    user = next((each for each in settings.users if each.name == settings.node.user), None)
+
+    def complete(url: str) -> str:
+        url = with_quoted_login(url)
+        scheme, _, rest = url.partition("://")
+        if user is not None and rest and scheme != "memory" and "@" not in rest.partition("/")[0]:
+            url = f"{scheme}://{quote(user.login_name, safe='')}:{quote(user.password, safe='')}@{rest}"
+        return with_tls(url, settings.tls)
+
+    bus, coord = settings.bus, settings.coord
+    return replace(
+        settings,
+        bus=replace(bus, url=complete(bus.url), management_url=complete(bus.management_url)),
+        coord=replace(coord, url=complete(coord.url)),
+    )
+
+
+_SECURE: Final = {"amqp": "amqps", "http": "https", "redis": "rediss"}
+_PORTS: Final = {"amqp": (5672, 5671), "http": (15672, 15671)}
+"""The customary ports without and with TLS. Redis has one for both."""
+_TLS_OPTIONS: Final = {
+    "amqps": ("cafile", "certfile", "keyfile"),
+    "https": ("cafile", "certfile", "keyfile"),
+    "rediss": ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"),
+}
+
+
+def with_tls(url: str, tls: TlsSettings) -> str:
+    """Return the URL for TLS, if it is enabled: with the secure scheme and port, and with the files as options, unless
+    the URL has them already."""
+    scheme, separator, rest = url.partition("://")
+    secure = _SECURE.get(scheme, scheme)
+    if not tls.enabled or not separator or secure not in _TLS_OPTIONS:
+        return url
+    place, _, query = rest.partition("?")
+    netloc, slash, path = place.partition("/")
+    login, at, hosts = netloc.rpartition("@")
+    if scheme in _PORTS:
+        plain, port = _PORTS[scheme]
+        hosts = re.sub(rf":{plain}(?=,|$)", f":{port}", hosts)
+    files = zip(_TLS_OPTIONS[secure], (tls.ca_file, tls.cert_file, tls.key_file), strict=True)
+    missing = {key: value for key, value in files if value and f"{key}=" not in query}
+    options = urlencode(missing, safe="/", quote_via=quote)
+    query = "&".join(part for part in (query, options) if part)
+    return f"{secure}://{login}{at}{hosts}{slash}{path}" + (f"?{query}" if query else "")
+
+
+def users_of(settings: Settings) -> tuple[User, ...]:
+    """Return all users with their permissions on the exchanges and queues of applications, also those without a
+    password."""
+    return tuple(
+        User(
+            user.login_name,
+            cast("tuple[AccessRole, ...]", user.roles),
+            user.tiers,
+            user.password,
+            user.services,
+            writes=tuple(_writes(user.name, settings.exchanges, settings.queues)),
+            reads=(
+                *(exchange.name for exchange in settings.exchanges if user.name in exchange.subscribers),
+                *(name for queue in settings.queues if user.name in queue.readers for name in task_queues(queue)),
+            ),
+            password_sha256=user.password_sha256,
+        )
+        for user in settings.users
+    )
+
+
+def _writes(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[QueueSettings]) -> Iterator[str]:
+    """Submitters of tasks check that the queue exists, for which the broker requires the permission to write to it."""
+    for exchange in exchanges:
+        if user in exchange.publishers:
+            yield exchange.name
+            for queue in queues:
+                if queue.priority and any(text.split()[:1] == [exchange.name] for text in queue.bindings):
+                    yield from task_queues(queue)
+
+
+# -- conflicts
+
+
+def conflicts(settings: Settings) -> Iterator[Conflict]:
+    """Yield values that contradict each other, or that no type can exclude: the keys, the one to name first, and the
+    text."""
+    yield from _url_conflicts(settings)
+    for smaller, larger in zip(settings.tiers, settings.tiers[1:], strict=False):
+        for key in ("cpu", "memory_mb"):
+            low, high = getattr(smaller, key), getattr(larger, key)
+            if high < low:
+                text = f"{high} is less than the {low} of [tiers.{smaller.name}]; list tiers from small to large"
+                yield (f"tiers.{larger.name}.{key}", f"tiers.{smaller.name}.{key}"), text
+    budget_mb, smallest = settings.node.memory_mb, settings.tiers[0]
+    if 0 < budget_mb < smallest.memory_mb:
+        text = f"{budget_mb} is less than the {smallest.memory_mb} of [tiers.{smallest.name}]; no tier could be served"
+        yield ("node.memory_mb", f"tiers.{smallest.name}.memory_mb"), text
+    limit_s, longest = settings.tasks.time_limit_s, settings.bus.max_time_limit_s
+    if limit_s > longest:
+        timeout_s = settings.bus.consumer_timeout_s
+        text = f"{limit_s} is more than {longest:g}, which [bus] consumer_timeout_s = {timeout_s} leaves a task"
+        yield ("tasks.time_limit_s", "bus.consumer_timeout_s"), text
+    retention_s = settings.dlq.retention_s
+    for reason, policy in settings.dlq.by_reason().items():
+        if policy.retention_s > retention_s:
+            text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}; the stream drops them earlier"
+            yield (f"dlq.{reason}.retention_s", "dlq.retention_s"), text
+    if settings.cluster.network:
+        try:
+            IPv4Network(settings.cluster.network)
+        except ValueError as error:
+            yield ("cluster.network",), f"expected a network such as 10.20.30.0/24: {error}"
+    yield from _tls_conflicts(settings.tls)
+    yield from topology_conflicts(settings)
+    yield from _user_conflicts(settings)
+    for schedule in settings.schedules:
+        try:
+            schedule.timing()
+        except ConfigError as error:
+            yield (dotted("schedules", schedule.name),), str(error)
+    budget_s, drain_s = settings.shutdown.budget_s, settings.executor.drain_s
+    if budget_s <= drain_s:
+        text = f"{budget_s} is not more than [executor] drain_s = {drain_s}; a drain could not end in time"
+        yield ("shutdown.budget_s", "executor.drain_s"), text
+
+
+def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
+    for table, schemes in (("bus", ("memory", "amqp", "amqps")), ("coord", ("memory", "redis", "rediss", "amqp"))):
+        url: str = getattr(settings, table).url
+        scheme, separator, _ = url.partition("://")
+        if not separator:
+            # The value is not shown: it may be a password, from the wrong secret file.
+            yield (f"{table}.url",), "expected a URL such as memory://"
+        elif scheme not in schemes:
+            yield (f"{table}.url",), f'scheme "{scheme}" is not supported; supported: {", ".join(schemes)}'
+        elif problem := _url_problem(url):
+            yield (f"{table}.url",), problem
+    if settings.bus.is_embedded != settings.coord.url.startswith("memory:"):
+        text = (
+            "[bus] url and [coord] url must both be memory:// or neither; "
+            f"name the other one too, e.g. by FOGACTORS_{'BUS' if settings.bus.is_embedded else 'COORD'}__URL"
+        )
+        yield ("coord.url", "bus.url"), text
+
+
+def _url_problem(url: str) -> str | None:
+    """Return what is wrong with a URL's host and port, without any part of the URL: it may be the password."""
+    try:
+        if url.startswith("amqp"):
+            parse_hosts(url)
+        else:
+            _ = urlsplit(with_quoted_login(url)).port
+    except ConfigError as error:
+        return str(error)
+    except ValueError:
+        return "expected a URL such as redis://user:password@host:6379/0"
+    return None
+
+
+def _tls_conflicts(tls: TlsSettings) -> Iterator[Conflict]:
+    if not tls.enabled:
+        return
+    if bool(tls.cert_file) != bool(tls.key_file):
+        missing = "key_file" if tls.cert_file else "cert_file"
+        yield (f"tls.{missing}",), "missing; a certificate and its key are given together"
+    for key, name in (("ca_file", tls.ca_file), ("cert_file", tls.cert_file), ("key_file", tls.key_file)):
+        if name and not Path(name).is_file():  # a client would only say that it cannot connect
+            yield (f"tls.{key}",), f"there is no file {name}"
+
+
+def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
+    tiers, logins = [tier.name for tier in settings.tiers], dict[str, str]()
+    for user in settings.users:
+        unknown = next((role for role in user.roles if role not in ACCESS_ROLES), None)
+        there = ", ".join(ACCESS_ROLES)
+        if unknown is not None:
+            yield (f"users.{user.name}.roles",), f"there is no role {unknown!r}; there are {there}"
+        elif not user.roles:
+            yield (f"users.{user.name}.roles",), f"expected at least one of {there}"
+        if not (user.password or user.password_sha256):
+            continue  # the user does not exist, such as default users for tiers that the file does not have
+        tier = next((tier for tier in user.tiers if tier not in tiers), None)
+        if tier is not None:
+            yield (f"users.{user.name}.tiers",), f"there is no tier {tier!r}; [tiers] has {', '.join(tiers)}"
+        other = logins.setdefault(user.login_name, user.name)
+        if other != user.name:
+            yield (f"users.{user.name}.login",), f"{user.login_name!r} is that of [users.{other}] as well"
+    if name := settings.node.user:
+        passwords = {user.name: user.password for user in settings.users}
+        if name not in passwords:
+            yield ("node.user",), f"there is no [users.{name}]; there are {', '.join(passwords)}"
+        elif not passwords[name]:
+            yield (f"users.{name}.password", "node.user"), "missing, and [node] user names it"

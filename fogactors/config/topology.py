@@ -1,0 +1,359 @@
+"""`[exchanges]`, `[queues]` and `[policies]`: what applications declare at the broker beside the system's own.
+
+It is part of the topology that all commands and roles use. Limits are policies, because a policy can be changed later;
+a queue's only argument is its type.
+"""
+
+from __future__ import annotations
+
+import difflib
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import MISSING, dataclass, fields, replace
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+from msgspec import Meta
+
+from fogactors.config.load import dotted, env_name
+from fogactors.messages import PRIORITIES
+from fogactors.ranges import YEAR_S, Delay
+from fogactors.wire.cycles import dead_letter_cycles
+from fogactors.wire.topology import (
+    CONSUMER_TIMEOUT_S,
+    EVENTS_PREFIX,
+    LIVE_PREFIX,
+    RPC_PREFIX,
+    TASK_QUEUES,
+    WORK_MAX_LENGTH,
+    WORK_PREFIX,
+    Binding,
+    Exchange,
+    ExchangeType,
+    Family,
+    Policy,
+    Queue,
+    QueueType,
+    Topology,
+    fog_topology,
+)
+from fogactors.wire.work import declared_work, work_queue
+
+if TYPE_CHECKING:
+    from fogactors.config.settings import Settings
+
+
+Conflict = tuple[tuple[str, ...], str]
+"""The dotted keys that are involved, the one to name first, and what is wrong."""
+
+Entity = Annotated[
+    str,
+    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,126}\Z", description="at most 127 letters, digits and . _ : -"),
+]
+
+TAKEN: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
+"""Prefixes of queues that the system, its clients or the broker create."""
+MAX_NESTED: Final = 3
+"""Policies whose prefixes contain each other. Each has a precedence of its own."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeSettings:
+    """An exchange. `publishers` may write to it, and `subscribers` may bind their own queues to it."""
+
+    name: Entity
+    type: ExchangeType
+    publishers: tuple[str, ...] = ()
+    subscribers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PolicySettings:
+    """Limits of all queues whose names begin with `name`. With 0, an empty text or -1 the broker's own limit counts."""
+
+    name: Entity
+    max_length: Annotated[int, Meta(ge=0)] = 0
+    overflow: Literal["", "drop-head", "reject-publish"] = ""
+    message_ttl_s: Delay = 0.0
+    expires_s: Delay = 0.0
+    dead_letter_exchange: str = ""
+    dead_letter_key: str = ""
+    dead_letter_strategy: Literal["", "at-most-once", "at-least-once"] = ""
+    delivery_limit: Annotated[int, Meta(ge=-1)] = -1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueSettings(PolicySettings):
+    """A queue. The policy with the longest prefix of its name has the limits that the queue does not set.
+
+    `bindings` are `<exchange> <key>`, or the name of a fanout exchange. `priority` makes it a queue for a `TaskQueue`
+    with `declared=True`: one queue for each priority, or one with levels. `retry_to` makes it a delay queue for another
+    one.
+    """
+
+    type: QueueType = "quorum"
+    bindings: tuple[str, ...] = ()
+    priority: Literal["", "bands", "levels"] = ""
+    retry_to: str = ""
+    max_age_s: Annotated[int, Meta(ge=0, le=int(10 * YEAR_S))] = 0
+    readers: tuple[str, ...] = ()
+
+
+_DEFAULTS: Final[dict[str, Any]] = {
+    each.name: each.default for each in fields(PolicySettings) if each.default is not MISSING
+}
+
+
+def topology_of(settings: Settings, *, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
+    """Return the system's topology and what applications declare."""
+    timeout_s = settings.bus.consumer_timeout_s
+    queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
+    declared = Topology(
+        exchanges=tuple(Exchange(each.name, each.type) for each in settings.exchanges),
+        queues=tuple(queue for part in queues for queue in part.queues),
+        bindings=tuple(binding for part in queues for binding in part.bindings),
+        families=tuple(Family(each.name, _policy(each)) for each in settings.policies),
+    )
+    return _system(settings, tasks_max_length) + declared
+
+
+def _system(settings: Settings, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
+    return fog_topology(
+        tuple(tier.name for tier in settings.tiers),
+        retention_s=settings.dlq.retention_s,
+        events_max_length=settings.events.max_length,
+        tasks_max_length=tasks_max_length,
+        consumer_timeout_s=settings.bus.consumer_timeout_s,
+    )
+
+
+def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Topology:
+    bindings = tuple(_binding(text, queue.name) for text in queue.bindings)
+    if queue.priority:
+        exchange = bindings[0].exchange if bindings else TASK_QUEUES
+        return declared_work(
+            queue.name,
+            exchange,
+            max_length=queue.max_length or None,
+            levels=queue.priority == "levels",
+            consumer_timeout_s=consumer_timeout_s,
+        )
+    if queue.type == "stream":
+        policy = Policy(max_age_s=queue.max_age_s or None)
+    elif queue.retry_to:
+        policy = Policy(
+            max_length=queue.max_length or None,
+            overflow="reject-publish",
+            message_ttl_ms=_ms(queue.message_ttl_s),
+            dead_letter_exchange="",
+            dead_letter_routing_key=queue.retry_to,
+            dead_letter_strategy="at-least-once",
+        )
+    else:
+        policy = _policy(queue)
+    return Topology(queues=(Queue(queue.name, queue.type, policy),), bindings=bindings)
+
+
+def _policy(row: PolicySettings) -> Policy:
+    exchange = row.dead_letter_exchange or None
+    # at-least-once requires that publishers are refused, even without a limit that could be reached.
+    overflow = row.overflow or ("drop-head" if row.max_length else "reject-publish" if exchange else None)
+    reliable = "at-least-once" if exchange and overflow == "reject-publish" else None
+    return Policy(
+        max_length=row.max_length or None,
+        overflow=overflow,
+        delivery_limit=row.delivery_limit,
+        message_ttl_ms=_ms(row.message_ttl_s),
+        expires_ms=_ms(row.expires_s),
+        dead_letter_exchange=exchange,
+        dead_letter_routing_key=row.dead_letter_key or None,
+        dead_letter_strategy=row.dead_letter_strategy or reliable,
+    )
+
+
+def _ms(seconds: float) -> int | None:
+    return math.ceil(seconds * 1000) or None
+
+
+def task_queues(queue: QueueSettings) -> tuple[str, ...]:
+    """Return the names of the queues at the broker: several for a queue with priorities."""
+    bands = PRIORITIES if queue.priority == "bands" else ("normal",)
+    return tuple(work_queue(queue.name, band, declared=True) for band in bands)
+
+
+def _with_policy(queue: QueueSettings, policies: Sequence[PolicySettings]) -> QueueSettings:
+    """Fill the limits that a queue does not set from its policy."""
+    matching = [each for each in policies if queue.name.startswith(each.name)]
+    if not matching or queue.type == "stream":
+        return queue
+    policy = max(matching, key=lambda each: len(each.name))
+    keys = ("max_length",) if queue.priority else ("max_length", "message_ttl_s") if queue.retry_to else _DEFAULTS
+    return replace(queue, **{key: getattr(policy, key) for key in keys if getattr(queue, key) == _DEFAULTS[key]})
+
+
+def _binding(text: str, queue: str) -> Binding:
+    exchange, _, key = text.strip().partition(" ")
+    return Binding(exchange, key.strip(), queue)
+
+
+# -- conflicts
+
+
+def topology_conflicts(settings: Settings) -> Iterator[Conflict]:
+    """Yield what the broker would refuse, or would do otherwise than the settings say."""
+    problems = [*_taken_names(settings), *_wrong_limits(settings), *_unknown_users(settings)]
+    yield from problems or _cycles(settings)  # cycles can only be found in a valid topology
+
+
+def _taken_names(settings: Settings) -> Iterator[Conflict]:
+    """Find names of the system or the broker, and those that share their variables with another."""
+    system = _system(settings)
+    kinds = {each.name: each.type for each in system.exchanges}
+    for each in settings.exchanges:
+        if kinds.get(each.name, each.type) != each.type:
+            text = f"{each.type} is not what the system's own exchange {each.name} is, {kinds[each.name]}"
+            yield (dotted("exchanges", each.name, "type"),), f"{text}; take another name"
+        elif each.name.startswith("amq."):
+            yield (dotted("exchanges", each.name),), "names that begin with amq. are the broker's own"
+    queues = {each.name for each in system.queues}
+    for each in settings.queues:
+        prefix = next((prefix for prefix in TAKEN if each.name.startswith(prefix)), None)
+        if prefix:
+            why = f"names that begin with {prefix} are the system's own"
+            yield (dotted("queues", each.name),), f"{why}; take another name"
+        elif each.name in queues:
+            yield (dotted("queues", each.name),), "that is one of the system's own queues; take another name"
+    prefixes = {each.prefix for each in system.families}
+    for each in settings.policies:
+        around = [other for other in settings.policies if other is not each and each.name.startswith(other.name)]
+        if each.name in prefixes:
+            text = "the system has a policy for all of these; name fewer queues"
+            yield (dotted("policies", each.name),), text
+        elif len(around) >= MAX_NESTED:
+            text = f"{len(around)} other policies have prefixes of its name, more than {MAX_NESTED - 1}"
+            yield (dotted("policies", each.name),), text
+    for table in ("exchanges", "queues", "policies"):
+        keys = [dotted(table, row.name) for row in getattr(settings, table)]
+        variables = Counter(map(env_name, keys))
+        if key := next((key for key in keys if variables[env_name(key)] > 1), None):
+            yield (key,), f"another name has the same variables, {env_name(key)}__...; rename one"
+
+
+def _unknown_users(settings: Settings) -> Iterator[Conflict]:
+    known = [user.name for user in settings.users]
+    for table, key in (("exchanges", "publishers"), ("exchanges", "subscribers"), ("queues", "readers")):
+        for row in getattr(settings, table):
+            for user in getattr(row, key):
+                if user not in known:
+                    text = f"there is no [users.{user}]; there are {', '.join(known)}"
+                    yield (dotted(table, row.name, key),), text
+
+
+def _wrong_limits(settings: Settings) -> Iterator[Conflict]:
+    kinds: dict[str, str] = {each.name: each.type for each in _system(settings).exchanges}
+    kinds |= {each.name: each.type for each in settings.exchanges}
+    for policy in settings.policies:
+        for key, text in _policy_problems(policy, kinds):
+            yield (dotted("policies", policy.name, key),), text
+    for queue in settings.queues:
+        whole = _with_policy(queue, settings.policies)
+        problems = (
+            _policy_problems(whole, kinds),
+            _queue_problems(queue, whole, settings.queues),
+            _binding_problems(queue, kinds),
+        )
+        for each in problems:
+            for key, text in each:
+                yield (dotted("queues", queue.name, key),), text
+
+
+def _policy_problems(row: PolicySettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    exchange = row.dead_letter_exchange
+    if exchange and exchange not in kinds:
+        yield "dead_letter_exchange", _unknown_exchange(exchange, kinds)
+    if row.dead_letter_key and not exchange:
+        yield "dead_letter_key", "there is no dead_letter_exchange beside it"
+    if row.dead_letter_strategy and not exchange:
+        yield "dead_letter_strategy", "there is no dead_letter_exchange beside it"
+    elif row.dead_letter_strategy == "at-least-once" and _policy(row).overflow != "reject-publish":
+        text = 'at-least-once needs overflow = "reject-publish": else the broker falls back to at-most-once silently'
+        yield "dead_letter_strategy", text
+    if row.overflow and not row.max_length and not exchange:
+        yield "overflow", "there is no max_length beside it"
+    if row.delivery_limit >= 0 and not exchange:
+        yield "delivery_limit", "without a dead_letter_exchange, messages over it are discarded silently"
+
+
+def _queue_problems(
+    queue: QueueSettings, whole: QueueSettings, queues: Sequence[QueueSettings]
+) -> Iterator[tuple[str, str]]:
+    """Check a queue. `whole` has the limits of its policy, too."""
+    if queue.type == "stream":
+        for key in (*_DEFAULTS, "retry_to", "priority"):
+            if getattr(queue, key) != _DEFAULTS.get(key, ""):
+                yield key, "a stream has only max_age_s; leave this out, or make it a quorum queue"
+        return
+    if queue.priority:
+        yield from _priority_problems(queue, queues)
+        return
+    if queue.max_age_s:
+        yield "max_age_s", "only a stream has it; a quorum queue has message_ttl_s"
+    if not queue.retry_to:
+        return
+    if queue.retry_to not in {each.name for each in queues if each.type == "quorum" and not each.retry_to}:
+        yield "retry_to", f'there is no quorum queue [queues."{queue.retry_to}"] that could take it'
+    if not whole.message_ttl_s:
+        yield "message_ttl_s", "missing: with retry_to it says how long a message waits here"
+    for key in ("overflow", "expires_s", "dead_letter_exchange", "delivery_limit"):
+        if getattr(queue, key) != _DEFAULTS[key]:
+            yield key, "a queue with retry_to sends each message there after its time; leave this out"
+
+
+def _priority_problems(queue: QueueSettings, queues: Sequence[QueueSettings]) -> Iterator[tuple[str, str]]:
+    for key in (*(key for key in _DEFAULTS if key != "max_length"), "retry_to", "max_age_s"):
+        if getattr(queue, key) != _DEFAULTS.get(key, type(getattr(queue, key))()):
+            yield key, "a queue with priority has its own limits; set only max_length"
+    if len(queue.bindings) > 1 or any(_binding(text, "").key != queue.name for text in queue.bindings):
+        yield "bindings", f'a queue with priority has one binding, "<direct exchange> {queue.name}"'
+    names = {each.name for each in _queue_topology(replace(queue, bindings=())).queues} - {queue.name}
+    if other := next((each.name for each in queues if each.name in names), None):
+        yield "priority", f"it makes a queue {other}, which is declared as well; rename that"
+
+
+def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    for text in queue.bindings:
+        binding = _binding(text, queue.name)
+        kind = kinds.get(binding.exchange)
+        words = binding.key.split(".")
+        if kind is None:
+            yield "bindings", f'"{text}": {_unknown_exchange(binding.exchange, kinds)}'
+        elif kind == "fanout" and binding.key:
+            yield "bindings", f'"{text}": {binding.exchange} is a fanout exchange, which has no keys'
+        elif queue.priority and kind != "direct":
+            yield "bindings", f'"{text}": {binding.exchange} is a {kind} exchange; a queue of tasks needs a direct one'
+        elif kind != "fanout" and (not binding.key or " " in binding.key):
+            yield "bindings", f'"{text}": expected "<exchange> <key>", because {binding.exchange} is a {kind} exchange'
+        elif kind == "direct" and {"*", "#"} & set(words):
+            yield "bindings", f'"{text}": {binding.exchange} is a direct exchange, which takes * and # literally'
+        elif kind == "topic" and any(len(word) > 1 and {"*", "#"} & set(word) for word in words):
+            yield "bindings", f'"{text}": * and # stand for whole words, between dots'
+
+
+def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
+    near = difflib.get_close_matches(name, kinds, n=1)
+    there = f"did you mean {near[0]}?" if near else "declare it in [exchanges]"
+    return f'there is no exchange "{name}"; {there}'
+
+
+def _cycles(settings: Settings) -> Iterator[Conflict]:
+    queues = {queue.name: queue for queue in settings.queues}
+    for way in dead_letter_cycles(topology_of(settings)):
+        queue = queues.get(way[0])
+        key = "priority" if queue is not None and queue.priority else "dead_letter_exchange"
+        if queue is None or not getattr(_with_policy(queue, settings.policies), key):
+            continue  # reported for the queue that a consumer reads
+        text = (
+            f"its dead letters come back to it ({' -> '.join(way)}), and the broker silently drops messages in such a "
+            "cycle, unless a consumer has rejected them"
+        )
+        yield (dotted("queues", queue.name, key),), text

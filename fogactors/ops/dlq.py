@@ -1,0 +1,588 @@
+"""Find, replay, edit, purge and export dead letters, for an operator. Prints nothing.
+
+The stream `dlq.parked` holds the dead letters and what became of them, and an index in Redis their states. Letters are
+chosen by the index, and read from the stream, which neither settles nor counts anything.
+
+Letters are handled one by one, and each is marked at once in the stream and in the index. So an interrupted command can
+be repeated and continues with the rest. Only a process that is killed between publishing a letter and marking it leaves
+a gap: the letter is then published twice, as the same generation of the same task, whose result is recorded once.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from fnmatch import fnmatchcase
+from types import TracebackType
+from typing import Any, Final
+
+import anyio
+import msgspec
+from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
+from msgspec.structs import replace
+
+from fogactors.bus.base import Bus, Consumer, Delivery, Message
+from fogactors.calls import brief
+from fogactors.core import Backoff
+from fogactors.errors import (
+    AccessRefused,
+    BusError,
+    BusUnavailable,
+    CoordError,
+    DeadLetterMissing,
+    FogError,
+    QueueFull,
+    Unroutable,
+    WireError,
+)
+from fogactors.messages import DeadLetter, DeadLetterFate, LetterState, Reason, Task
+from fogactors.store.dlq import ParkedLetter
+from fogactors.store.types import Coord
+from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, FATE_TYPE, publish_fate
+from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.replay import Replay, replay_of
+from fogactors.tasks.task import TaskDef
+from fogactors.wire.codec import MSGPACK, amend, decode, encode
+from fogactors.wire.topology import DLQ, PARKED, TASKS
+
+# -- choose, by the index
+
+PAGE: Final = 2000
+"""Letters in one answer of the index: the number of answers determines how long a list of all letters takes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """The letters of `ids`, or else those that pass all filters.
+
+    Args:
+        reasons: Any of these.
+        task: A name, or a pattern such as `shop.*`.
+        queue: Likewise.
+        text: A part of the id or of the error, in any case.
+        older_than_s: Seconds since the letter was given up on.
+        newer_than_s: Likewise.
+        states: Does not apply to `ids`.
+    """
+
+    ids: tuple[str, ...] = ()
+    reasons: frozenset[Reason] = frozenset()
+    task: str | None = None
+    queue: str | None = None
+    text: str = ""
+    older_than_s: float | None = None
+    newer_than_s: float | None = None
+    states: frozenset[LetterState] = frozenset({"parked"})
+    limit: int | None = None
+
+    def matches(self, letter: ParkedLetter, now: datetime) -> bool:
+        """Return whether the letter passes all filters."""
+        age_s = (now - letter.last).total_seconds()
+        return (
+            letter.state in self.states
+            and (not self.reasons or letter.reason in self.reasons)
+            and (self.task is None or fnmatchcase(letter.name or "", self.task))
+            and (self.queue is None or fnmatchcase(letter.queue or "", self.queue))
+            and (not self.text or self.text.lower() in f"{letter.id} {letter.error}".lower())
+            and (self.older_than_s is None or age_s > self.older_than_s)
+            and (self.newer_than_s is None or age_s < self.newer_than_s)
+        )
+
+
+async def find(coord: Coord, selection: Selection) -> AsyncGenerator[list[ParkedLetter]]:
+    """Yield the selected letters that the index has, in batches, in the order of the stream. Raises `CoordUnavailable`.
+
+    Letters that come to the index meanwhile are left out, such as those that were replayed and failed again.
+    """
+    index, now = coord.letters, coord.clock.now()
+    if selection.ids:
+        known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
+        found = [letter for letter in known if letter is not None]
+        if found:
+            yield sorted(found, key=lambda letter: letter.offset)
+        return
+    left, end = selection.limit, await index.position()
+    if end is None:
+        return
+    async for batch in index.scan(PAGE):
+        chosen = [each for each in batch if each.offset <= end and selection.matches(each, now)]
+        if left is not None:
+            chosen = chosen[:left]
+            left -= len(chosen)
+        if chosen:
+            yield chosen
+        if left == 0:
+            return
+
+
+async def missing(coord: Coord, selection: Selection) -> dict[str, str]:
+    """Return the selected ids that the index does not have, each with an error. Raises `CoordUnavailable`."""
+    return {id_: _no_letter(id_) for id_ in dict.fromkeys(selection.ids) if await coord.letters.get(id_) is None}
+
+
+def _no_letter(id_: str) -> str:
+    return f"there is no dead letter {id_!r}; `fogactors dlq list --state all` shows them"
+
+
+# -- read the stream
+
+PREFETCH: Final = 32
+"""Letters that are read ahead; each may have a megabyte."""
+NEAR: Final = 256
+"""Letters to skip by reading: opening the stream behind them costs several round trips."""
+READ_S: Final = 10.0
+CLOSE_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class PastEvent:
+    """A line of a letter's history: it was `parked`, `edited`, `replayed` or `purged`. For `edited`, `at` is when the
+    letter was given up on, because letters do not store the time of an edit."""
+
+    at: datetime
+    what: str
+    generation: int
+    detail: str
+
+
+class _Id(msgspec.Struct):
+    """The part of a record that says which letter it is about: decoding only this is faster."""
+
+    id: str = ""
+
+
+class StreamReader:
+    """Reads letters at chosen offsets of the stream. Letters in the order of the stream need one consumer; each step
+    back needs another."""
+
+    def __init__(self, bus: Bus) -> None:
+        self._bus = bus
+        self._consumer: Consumer | None = None
+        self._incoming: MemoryObjectReceiveStream[Delivery]
+        self._outgoing: MemoryObjectSendStream[Delivery]
+        self._why_lost = ""
+        self._next = 0
+        self._ahead: Delivery | None = None
+        self._gone = range(0)
+
+    async def __aenter__(self) -> StreamReader:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+    ) -> None:
+        with anyio.move_on_after(CLOSE_S, shield=True):
+            await self._close()
+
+    async def letter(self, entry: ParkedLetter) -> DeadLetter:
+        """Return the letter of an entry of the index.
+
+        Raises:
+            DeadLetterMissing: The stream no longer has it.
+            BusUnavailable: The broker sends nothing.
+            QueueMissing: There is no stream.
+            AccessRefused: This user may not read it.
+        """
+        found = None if entry.offset in self._gone else await self._at(entry.offset)
+        if found is None:
+            raise DeadLetterMissing(
+                f"dead letter {entry.id!r}: the stream {PARKED} no longer has its body; `fogactors dlq purge` removes "
+                "it from the index"
+            )
+        letter = _letter(found)
+        if letter is None or letter.id != entry.id:
+            raise DeadLetterMissing(
+                f"dead letter {entry.id!r}: the stream {PARKED} has another message at its offset; was the stream "
+                "deleted? `fogactors dlq purge` removes it from the index"
+            )
+        return letter
+
+    async def history(self, entry: ParkedLetter, end: int) -> list[PastEvent]:
+        """Return everything that the stream has about a letter, oldest first. Reads the stream up to the offset
+        `end`."""
+        return [event async for record in self._records(end) if (event := _past(record, entry.id)) is not None]
+
+    async def _records(self, end: int) -> AsyncIterator[Delivery]:
+        await self._open("first")
+        while True:
+            record = await self._receive()
+            yield record
+            if _offset(record) >= end:
+                return
+
+    async def _at(self, offset: int) -> Delivery | None:
+        """Return the record at an offset; None: the stream has dropped it."""
+        if self._consumer is None or not self._next <= offset < self._next + NEAR:
+            await self._open(offset)
+        while True:
+            delivery, self._ahead = self._ahead or await self._receive(), None
+            at = _offset(delivery)
+            if at == offset:
+                self._next = offset + 1
+                return delivery
+            if at > offset:
+                # Keep the record: it may be the next one asked for. The offsets before it are gone.
+                self._ahead, self._next, self._gone = delivery, at, range(offset, at)
+                return None
+
+    async def _open(self, offset: int | str) -> None:
+        await self._close()
+        send, self._incoming = anyio.create_memory_object_stream[Delivery](PREFETCH)
+        self._outgoing = send
+        self._why_lost, self._ahead = "", None
+
+        def take(delivery: Delivery) -> None:
+            # There is always room: unsettled deliveries are at most the prefetch.
+            with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):  # closed meanwhile
+                send.send_nowait(delivery)
+
+        def lost(why: str) -> None:
+            self._why_lost = why
+            send.close()  # earlier deliveries can still be read
+
+        start = "first" if isinstance(offset, str) else offset
+        try:
+            self._consumer = await self._bus.consume(PARKED, take, prefetch=PREFETCH, on_lost=lost, offset=start)
+        except BusError:
+            send.close()
+            self._incoming.close()
+            raise
+        self._next = start if isinstance(start, int) else 0
+
+    async def _receive(self) -> Delivery:
+        try:
+            with anyio.fail_after(READ_S):
+                delivery = await self._incoming.receive()
+        except TimeoutError:
+            raise BusUnavailable(
+                f"the stream {PARKED} gave nothing at offset {self._next} within {READ_S:g} s; the broker is slow, or "
+                "the stream was deleted and created again"
+            ) from None
+        except anyio.EndOfStream:
+            raise BusUnavailable(f"while reading the stream {PARKED}: {self._why_lost}") from None
+        self._next = _offset(delivery) + 1
+        await delivery.ack()
+        return delivery
+
+    async def _close(self) -> None:
+        consumer, self._consumer = self._consumer, None
+        if consumer is not None:
+            with suppress(BusError):
+                await consumer.close()
+            self._outgoing.close()
+            self._incoming.close()
+
+
+def _offset(delivery: Delivery) -> int:
+    if delivery.offset is None:
+        raise BusUnavailable(f"{PARKED} is no stream; `fogactors topology diff` shows what it should be")
+    return delivery.offset
+
+
+def _letter(record: Delivery) -> DeadLetter | None:
+    with suppress(WireError):
+        if record.type == DEAD_LETTER_TYPE:
+            return decode(record.body, DeadLetter, record.content_type)
+    return None
+
+
+def _past(record: Delivery, id_: str) -> PastEvent | None:
+    with suppress(msgspec.MsgspecError, UnicodeError, WireError):
+        if msgspec.json.decode(record.body, type=_Id).id != id_:
+            return None
+        if record.type == FATE_TYPE:
+            fate = decode(record.body, DeadLetterFate, record.content_type)
+            return PastEvent(fate.at, fate.state, fate.generation, f"by {fate.by}" if fate.by else "")
+        if letter := _letter(record):
+            what = "edited" if letter.revision else "parked"
+            return PastEvent(letter.last, what, letter.generation, f"{letter.reason}, {brief(letter.error)}")
+    return None
+
+
+# -- edit
+
+
+def task_of(letter: DeadLetter) -> Task:
+    """Return the letter's task. Raises `WireError` when the letter has none."""
+    try:
+        return decode(letter.body, Task, letter.content_type)
+    except WireError as error:
+        text = f"dead letter {letter.id!r} has no task that can be edited: {error}"
+        raise WireError(text) from error
+
+
+def edited(letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
+    """Return the letter's next revision, with these arguments, a JSON object. All other bytes of the task stay. Raises
+    `TaskArgumentError` for arguments that do not fit the `definition`."""
+    if definition is not None:
+        definition.decode_args(arguments)
+    # The JSON is not decoded and encoded again, which could change numbers beyond 64 bits.
+    is_json = letter.content_type.partition(";")[0].strip().lower() != MSGPACK
+    value = msgspec.Raw(arguments) if is_json else msgspec.json.decode(arguments)
+    body = amend(letter.body, {"args": value}, letter.content_type)
+    return replace(letter, body=body, revision=letter.revision + 1)
+
+
+# -- replay, purge, export
+
+BY: Final = "fogactors dlq"
+FULL_WAIT_S: Final = 60.0
+"""Seconds to wait for a full queue. Then its letters fail, and those of other queues continue."""
+INDEXED_S: Final = 5.0
+"""Seconds in which the indexer must have read a new letter."""
+PURGES: Final = 50
+"""Letters that are purged at the same time: a purge only waits for the broker's confirm."""
+
+
+@dataclass(slots=True)
+class Tally:
+    """The outcome for a selection: `failed` has an error for each id, and `stopped` says that letters are left because
+    the operator asked for a stop."""
+
+    done: int = 0
+    skipped: int = 0
+    failed: dict[str, str] = field(default_factory=dict[str, str])
+    stopped: bool = False
+
+    @property
+    def seen(self) -> int:
+        return self.done + self.skipped + len(self.failed)
+
+
+class _Skipped(Exception):
+    """There is nothing to do for this letter; the text says why."""
+
+
+class _Stopped(Exception):
+    """The operator asked for a stop before the letter was published."""
+
+
+class Operator:
+    """Acts on dead letters.
+
+    An error of one letter, such as a missing queue, is in `tally.failed`, and the others continue. Errors that affect
+    all letters are raised: `BusUnavailable`, `AccessRefused`, `CoordError`. `tally` is up to date even then.
+
+    Args:
+        bus: Open; the caller closes it.
+        coord: Likewise.
+        stop: Set to end after the present letter.
+        tell: Gets a line for each letter that is not done, and for each long wait.
+        by: The name that a letter's history gives for the change.
+        history: Gets a record for each task that is queued again.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        coord: Coord,
+        *,
+        publish_timeout_s: float = 10.0,
+        full_wait_s: float = FULL_WAIT_S,
+        stop: anyio.Event | None = None,
+        tell: Callable[[str], None] = lambda _: None,
+        on_progress: Callable[[Tally], None] = lambda _: None,
+        by: str = BY,
+        history: HistoryWriter | None = None,
+    ) -> None:
+        self.tally = Tally()
+        self._bus = bus
+        self.coord = coord
+        self._timeout_s = publish_timeout_s
+        self._full_wait_s = full_wait_s
+        self._stop = stop or anyio.Event()
+        self._tell = tell
+        self._by = by
+        self._history = history
+        self._on_progress = on_progress
+        self._backoff = Backoff(first_s=0.2, max_s=5.0)
+        self._full: set[str] = set()
+
+    async def get(self, id_: str) -> ParkedLetter:
+        """Return a letter's entry in the index. Raises `DeadLetterMissing`."""
+        entry = await self.coord.letters.get(id_)
+        if entry is None:
+            raise DeadLetterMissing(_no_letter(id_))
+        return entry
+
+    async def read(self, entry: ParkedLetter) -> DeadLetter:
+        """Return the letter itself. Raises `DeadLetterMissing` when the stream no longer has it."""
+        async with StreamReader(self._bus) as reader:
+            return await reader.letter(entry)
+
+    async def history(self, entry: ParkedLetter) -> list[PastEvent]:
+        """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
+        async with StreamReader(self._bus) as reader:
+            return await reader.history(entry, max(entry.offset, await self.coord.letters.position() or 0))
+
+    async def lag(self) -> str | None:
+        """Return a warning when no reaper updates the index, which may then be incomplete."""
+        dlq = await self._bus.inspect(DLQ)
+        if dlq.consumers:
+            return None
+        wait = f"; {dlq.ready} more wait in {DLQ}, and are not in the index yet" if dlq.ready else ""
+        return f"nobody consumes {DLQ}: does dlq-reaper run?{wait}"
+
+    async def replay(self, selection: Selection, *, rate: float = 0.0, again: bool = False) -> Tally:
+        """Publish each letter's message again, and mark the letter as replayed.
+
+        Args:
+            rate: At most so many a second; 0: no limit.
+            again: Also replay letters that were replayed already.
+        """
+        due = anyio.current_time()
+
+        async def act(reader: StreamReader, entry: ParkedLetter) -> None:
+            nonlocal due
+            await self._wait(due - anyio.current_time())
+            if rate > 0:
+                due = max(due, anyio.current_time()) + 1.0 / rate
+            await self._replay(reader, entry, again=again)
+
+        return await self._each(selection, act)
+
+    async def export(self, selection: Selection, write: Callable[[DeadLetter], None]) -> Tally:
+        """Pass each letter to `write`."""
+
+        async def act(reader: StreamReader, entry: ParkedLetter) -> None:
+            write(await reader.letter(entry))
+
+        return await self._each(selection, act)
+
+    async def purge(self, selection: Selection) -> Tally:
+        """Mark each letter as purged: the index drops it. Its body stays in the stream until the stream's retention
+        ends."""
+        for error in (await missing(self.coord, selection)).values():
+            self._tell(error)
+            self.tally.skipped += 1  # it may have been purged before an interruption
+        async for batch in find(self.coord, selection):
+            for start in range(0, len(batch), PURGES):
+                async with anyio.create_task_group() as tasks:
+                    for entry in batch[start : start + PURGES]:
+                        tasks.start_soon(self._attempt, entry, lambda entry=entry: self._mark(entry, "purged"))
+                if self.tally.stopped:
+                    return self.tally
+        return self.tally
+
+    async def store(self, letter: DeadLetter) -> None:
+        """Append an edited letter to the stream. Raises `BusError`, and then nothing has changed."""
+        message = Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
+        await self._bus.publish(PARKED, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
+
+    async def wait_indexed(self, letter: DeadLetter) -> bool:
+        """Wait until the index has a stored letter, and return whether it has. Until then a replay by id would use the
+        old revision."""
+        with anyio.move_on_after(INDEXED_S):
+            while True:
+                known = await self.coord.letters.get(letter.id)
+                if known is not None and (known.generation, known.revision) >= (letter.generation, letter.revision):
+                    return True
+                await anyio.sleep(0.05)
+        return False
+
+    async def replay_letter(self, entry: ParkedLetter, letter: DeadLetter) -> None:
+        """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""
+        replay = replay_of(letter)
+        await self._publish(replay)
+        if replay.is_task and self._history is not None:
+            task = replace(task_of(letter), generation=letter.generation + 1, attempt=1, not_before=None)
+            self._history.add(task, letter.origin, "queued", self.coord.clock.now())
+        again = letter.generation + 1 if letter.generation != entry.generation else None
+        await self._mark(entry, "replayed", replayed_as=again)
+
+    async def _each(self, selection: Selection, act: Callable[[StreamReader, ParkedLetter], Awaitable[None]]) -> Tally:
+        """Call `act` for one letter after the other."""
+        for id_, error in (await missing(self.coord, selection)).items():
+            self._tell(error)
+            self.tally.failed[id_] = error
+        async with StreamReader(self._bus) as reader:
+            async for batch in find(self.coord, selection):
+                for entry in batch:
+                    await self._attempt(entry, lambda entry=entry: act(reader, entry))
+                    if self.tally.stopped:
+                        return self.tally
+        return self.tally
+
+    async def _attempt(self, entry: ParkedLetter, act: Callable[[], Awaitable[None]]) -> None:
+        """Act on one letter, and count the outcome."""
+        try:
+            if self._stop.is_set():
+                raise _Stopped
+            await act()
+        except _Stopped:
+            self.tally.stopped = True
+            return
+        except _Skipped as skipped:
+            self.tally.skipped += 1
+            self._tell(f"dead letter {entry.id!r} {skipped}")
+        except (BusUnavailable, AccessRefused, CoordError):
+            raise
+        except FogError as error:
+            self.tally.failed[entry.id] = str(error)
+            self._tell(str(error) if entry.id in str(error) else f"dead letter {entry.id!r}: {error}")
+        else:
+            self.tally.done += 1
+        self._on_progress(self.tally)
+
+    async def _replay(self, reader: StreamReader, entry: ParkedLetter, *, again: bool) -> None:
+        # The index is asked again: at a low rate the batch is old, and the reaper replays letters, too.
+        now = await self.coord.letters.get(entry.id)
+        if now is None:
+            raise _Skipped("was purged meanwhile")
+        if now.generation != entry.generation:
+            raise _Skipped("was replayed meanwhile and failed again; replay it once more")
+        if now.state == "replayed" and not again:
+            when = f" at {now.since:%Y-%m-%d %H:%M:%S} UTC" if now.since else ""
+            raise _Skipped(f"was replayed already{when} by {now.by or 'somebody'}; --again replays it once more")
+        letter = await reader.letter(now)
+        if again and letter.task_id is not None:
+            # Executors do not run a generation whose result is recorded.
+            record = await self.coord.result(letter.task_id)
+            last = max(record.generation if record is not None else 0, now.living)
+            letter = replace(letter, generation=max(last, letter.generation))
+        await self.replay_letter(now, letter)
+
+    async def _mark(self, entry: ParkedLetter, state: LetterState, *, replayed_as: int | None = None) -> None:
+        # The stream comes first: the index can be rebuilt from it.
+        at = self.coord.clock.now()
+        fate = DeadLetterFate(
+            id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
+        )
+        try:
+            await publish_fate(self._bus, fate, timeout=self._timeout_s)
+        except (Unroutable, QueueFull) as error:
+            # This ends the command, or the next letters would be published and not marked either.
+            raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {PARKED}: {error}") from error
+        await self.coord.letters.mark(fate)
+
+    async def _publish(self, replay: Replay) -> None:
+        if replay.exchange != TASKS:
+            # A delay queue accepts any key, and would stall if the queue of that name did not exist.
+            await self._bus.inspect(replay.key)
+        where, tries, deadline = replay.key, 0, anyio.current_time() + self._full_wait_s
+        while True:
+            try:
+                await self._bus.publish(replay.exchange, where, replay.message, timeout=self._timeout_s)
+            except QueueFull as error:
+                if where in self._full or anyio.current_time() >= deadline:
+                    self._full.add(where)
+                    raise QueueFull(
+                        f"the queue for {where!r} has no room; replay the rest later with the same command"
+                    ) from error
+                if not tries:
+                    self._tell(f"the queue for {where!r} has no room: waiting for it, {self._full_wait_s:g} s at most")
+                await self._wait(self._backoff.delay(tries, random.Random()))  # noqa: S311 - jitter
+                tries += 1
+            else:
+                self._full.discard(where)
+                return
+
+    async def _wait(self, seconds: float) -> None:
+        """Sleep. Raises `_Stopped` when the operator asks for a stop."""
+        if seconds > 0:
+            with anyio.move_on_after(seconds):
+                await self._stop.wait()
+                raise _Stopped

@@ -1,0 +1,258 @@
+"""The settings of an installation that lose messages or stop workers some day: one function each, in the order of the
+output.
+
+`fogactors.ops.problems` has what is wrong at the moment. Both are `Problem`s.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Literal
+
+from msgspec import Struct
+
+from fogactors.bus.hosts import parse_hosts
+from fogactors.bus.management import Difference
+from fogactors.config.container import OWN_MB, memory_limit_mb, narrow
+from fogactors.config.settings import Settings, users_of
+from fogactors.config.topology import topology_of
+from fogactors.errors import AccessRefused, BusUnavailable
+from fogactors.ops.problems import RULES as STATUS_RULES
+from fogactors.ops.problems import Problem, dead_letters
+from fogactors.ops.queues import is_up
+from fogactors.ops.status import Facts, read_facts
+from fogactors.ops.topology import open_management
+from fogactors.wire.access import is_on_broker, permissions
+
+OLDEST: Final = (4, 0)
+NEWEST: Final = (4, 3)
+LEVELS_SINCE: Final = (4, 3)
+ANY: Final = (".*", "^.*$")
+"""Permissions that miss nothing."""
+
+
+class Setup(Struct, frozen=True, kw_only=True):
+    """An installation and its settings.
+
+    Attributes:
+        differences: Between the settings and the broker.
+        rights: What each user of the broker may do, as the management API says; `None`: unknown.
+        limit_mb: The memory of the container that this process runs in; `None`: it has no limit.
+        unchecked: What could not be looked at, and why.
+    """
+
+    settings: Settings
+    facts: Facts
+    differences: tuple[Difference, ...] = ()
+    rights: tuple[dict[str, Any], ...] | None = None
+    limit_mb: int | None = None
+    unchecked: tuple[str, ...] = ()
+
+
+async def read_setup(settings: Settings) -> Setup:
+    """Ask the broker and the store. Raises what `read_facts` raises."""
+    facts, limit_mb = await read_facts(settings), memory_limit_mb()
+    if is_up(settings) or facts.broker.error:
+        return Setup(settings=settings, facts=facts, limit_mb=limit_mb)
+    differences: tuple[Difference, ...] = ()
+    rights: tuple[dict[str, Any], ...] | None = None
+    unchecked: list[str] = []
+    if not (facts.store.sync or facts.store.error):
+        unchecked.append(
+            f"{'appendfsync' if facts.store.eviction else 'settings'} of Redis, which this user may not read"
+        )
+    try:
+        async with open_management(settings) as management:
+            differences = tuple(await management.diff(topology_of(settings)))
+    except (AccessRefused, BusUnavailable) as error:
+        unchecked.append(f"topology: {error}")
+    else:
+        try:
+            async with open_management(settings) as management:
+                rights = tuple(await management.permissions())
+        except (AccessRefused, BusUnavailable) as error:
+            unchecked.append(f"permissions: {error}")
+    return Setup(
+        settings=settings,
+        facts=facts,
+        differences=differences,
+        rights=rights,
+        limit_mb=limit_mb,
+        unchecked=tuple(unchecked),
+    )
+
+
+def findings_of(setup: Setup) -> list[Problem]:
+    """Return all findings: first what keeps the installation from working, then its settings."""
+    # Dead letters are failures of the application, not of the installation.
+    now = [problem for rule in STATUS_RULES if rule is not dead_letters for problem in rule(setup.facts)]
+    return now + [problem for rule in RULES for problem in rule(setup)]
+
+
+# -- Redis
+
+
+def redis_evicts(setup: Setup) -> Iterator[Problem]:
+    eviction = setup.facts.store.eviction
+    if eviction not in (None, "noeviction"):
+        yield Problem(
+            f"Redis may throw data away when its memory is full: maxmemory-policy is {eviction}",
+            "Results and leases would vanish, and tasks would run twice.",
+            "redis-cli CONFIG SET maxmemory-policy noeviction    (and in redis.conf)",
+        )
+
+
+def redis_keeps_nothing(setup: Setup) -> Iterator[Problem]:
+    if setup.facts.store.keeps is False:
+        yield Problem(
+            "Redis does not write its data to disk: appendonly is no",
+            "After a restart of Redis all results are gone, and tasks may run twice.",
+            "redis-cli CONFIG SET appendonly yes    (and in redis.conf)",
+        )
+
+
+def redis_syncs_late(setup: Setup) -> Iterator[Problem]:
+    store = setup.facts.store
+    if store.keeps and store.sync not in (None, "always"):
+        yield Problem(
+            f"Redis answers before its data is on disk: appendfsync is {store.sync}",
+            "A crash of Redis loses the results of up to three seconds.",
+            "redis-cli CONFIG SET appendfsync always    (and in redis.conf)",
+        )
+
+
+def history_too_large(setup: Setup) -> Iterator[Problem]:
+    store, history = setup.facts.store, setup.settings.history
+    if history.keep_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
+        yield Problem(
+            f"the history may take {history.max_mb} MiB, and Redis has {store.max_mb:g}",
+            "When Redis is full it takes no results.",
+            f"set [history] max_mb = {int(store.max_mb / 2)}, and restart dlq-reaper",
+        )
+
+
+# -- RabbitMQ
+
+
+def version_with_traps(setup: Setup) -> Iterator[Problem]:
+    kind, _, text = setup.facts.broker.kind.partition(" ")
+    numbers = text.split(".")
+    if kind != "RabbitMQ" or not all(number.isdecimal() for number in numbers[:2]):
+        return
+    version = int(numbers[0]), int(numbers[1])
+    if not OLDEST <= version <= NEWEST:
+        yield Problem(
+            f"RabbitMQ {text} is not one of the versions that fogactors is tested with, 4.0 to 4.3",
+            "Limits, priorities and redelivery differ between versions.",
+            "install RabbitMQ 4.3",
+        )
+    levels = [queue.name for queue in setup.settings.queues if queue.priority == "levels"]
+    if levels and version < LEVELS_SINCE:
+        yield Problem(
+            f'RabbitMQ {text} has only two priorities, and {", ".join(levels)} has priority = "levels"',
+            "Tasks of different priorities run in the wrong order.",
+            'install RabbitMQ 4.3, or set priority = "bands"',
+        )
+
+
+def tasks_taken_back_early(setup: Setup) -> Iterator[Problem]:
+    changed = [each for each in setup.differences if _kind(each) == "timeout"]
+    if changed:
+        found = "its default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
+        wanted_s = setup.settings.bus.consumer_timeout_s
+        yield Problem(
+            f"the broker waits {found} for a task, and [bus] consumer_timeout_s is {wanted_s:g}",
+            "It takes tasks back that run for longer, and they are started a second time.",
+            "fogactors topology apply",
+        )
+
+
+def operator_policy(setup: Setup) -> Iterator[Problem]:
+    for todo, changed in _by_cure(setup, "operator").items():
+        yield Problem(
+            f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].fact}",
+            "Messages may vanish or be refused though our own policies are right.",
+            todo,
+        )
+
+
+def other_topology(setup: Setup) -> Iterator[Problem]:
+    for todo, changed in _by_cure(setup, "other").items():
+        yield Problem(
+            f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].fact}",
+            "Workers may refuse to start, or queues have other limits than you think (`fogactors topology diff`).",
+            todo,
+        )
+
+
+def _by_cure(setup: Setup, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
+    """Group the differences of one kind by what ends them: `topology apply` removes nothing that others have made."""
+    clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
+    groups: dict[str, list[Difference]] = {}
+    for each in setup.differences:
+        if _kind(each) != kind:
+            continue
+        todo = each.todo or "fogactors topology apply"
+        if each.policy:
+            vhost = parse_hosts(setup.settings.bus.url).vhost
+            todo = f"{shlex.join(['rabbitmqctl', clear, '-p', vhost, each.policy])}    (or narrow its pattern)"
+        groups.setdefault(todo, []).append(each)
+    return groups
+
+
+def _kind(difference: Difference) -> Literal["timeout", "operator", "other"]:
+    if "operator policy" in difference.todo:
+        return "operator"
+    return "timeout" if difference.what.endswith(" consumer-timeout") else "other"
+
+
+def missing_permission(setup: Setup) -> Iterator[Problem]:
+    if setup.rights is None:
+        return
+    there = {row["user"]: row for row in setup.rights}
+    tiers, vhost = [tier.name for tier in setup.settings.tiers], parse_hosts(setup.settings.bus.url).vhost
+    for user in filter(is_on_broker, users_of(setup.settings)):
+        found = there.get(user.name)
+        if found is None:  # an installation need not have the users of `[users]`
+            continue
+        wanted = permissions(user, tiers)
+        needs = {"configure": wanted.configure, "write": wanted.write, "read": wanted.read}
+        lacks = [what for what, names in needs.items() if found[what] not in (names, *ANY)]
+        if lacks:
+            yield Problem(
+                f"the broker's user {user.name} has other permissions than [users] says: {', '.join(lacks)}",
+                f"What it lacks is refused: {', '.join(user.roles)} may not work.",
+                shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user.name, *needs.values()]),
+            )
+
+
+# -- this machine
+
+
+def container_too_small(setup: Setup) -> Iterator[Problem]:
+    largest = setup.settings.tiers[-1]
+    if text := narrow(largest.name, largest.memory_mb, setup.limit_mb):
+        yield Problem(
+            text,
+            "This matters only where executors run in this container.",
+            f"docker update --memory {largest.memory_mb + OWN_MB}m CONTAINER",
+        )
+
+
+RULES: Final[tuple[Callable[[Setup], Iterator[Problem]], ...]] = (
+    redis_evicts,
+    redis_keeps_nothing,
+    redis_syncs_late,
+    history_too_large,
+    version_with_traps,
+    tasks_taken_back_early,
+    operator_policy,
+    other_topology,
+    missing_permission,
+    container_too_small,
+)
+
+
+def _count(things: list[Difference], what: str) -> str:
+    return f"{len(things)} {what}{'' if len(things) == 1 else 's'}"

@@ -1,0 +1,325 @@
+"""The problems of an installation that `fogactors status` knows: one function each, in the order of the output.
+
+A function takes the facts and yields its problems, so that a test needs no broker.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from fogactors.messages import PRIORITIES
+from fogactors.ops.queues import WORKER, QueueState
+from fogactors.ops.status import Facts
+from fogactors.store.clock import SKEW_TOLD_S
+from fogactors.wire.access import control_queue
+from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
+
+NEAR: Final = 0.8
+"""The part of its limit from which on a queue or a memory is nearly full."""
+
+
+class Problem(Struct, frozen=True):
+    """Something that needs a person.
+
+    Attributes:
+        what: What happened, and to which thing.
+        means: What follows from it.
+        todo: The command to type, or what to do where there is none.
+    """
+
+    what: str
+    means: str
+    todo: str
+
+
+def problems_of(facts: Facts) -> list[Problem]:
+    """Return all problems, the most urgent first."""
+    return [problem for rule in RULES for problem in rule(facts)]
+
+
+# -- the broker
+
+
+def broker_down(facts: Facts) -> Iterator[Problem]:
+    if facts.broker.error:
+        yield Problem(
+            facts.broker.error,
+            "Nobody can submit a task. Workers wait, and go on when it is back. What was confirmed is kept.",
+            "rabbitmq-diagnostics check_running    (on the broker's machine)",
+        )
+
+
+def broker_short_of_memory_or_disk(facts: Facts) -> Iterator[Problem]:
+    for node in facts.broker.nodes:
+        for alarm in node.alarms:
+            look = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
+            yield Problem(
+                f"{node.name} is short of {alarm}",
+                "The whole broker takes no messages until there is room again: submits wait, and then fail.",
+                f"{look}    (on its machine)",
+            )
+    if facts.queues and facts.queues.trouble:
+        yield Problem(
+            f"`fogactors up` cannot write its data: {facts.queues.trouble}",
+            "Submits fail until it can. Running tasks go on.",
+            "df -h    (is the disk full?)",
+        )
+
+
+def cluster_member_down(facts: Facts) -> Iterator[Problem]:
+    nodes = facts.broker.nodes
+    down = [node.name for node in nodes if not node.running]
+    left = len(nodes) - len(down)
+    if down:
+        yield Problem(
+            f"{' and '.join(down)} {_are(down)} down, {left} of {len(nodes)} members of the broker's cluster run",
+            "All goes on, but with less in reserve." if 2 * left > len(nodes) else "Most queues do not work.",
+            f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
+        )
+
+
+# -- the store
+
+
+def store_down(facts: Facts) -> Iterator[Problem]:
+    if facts.store.error:
+        yield Problem(
+            facts.store.error,
+            f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING} until the store is back.",
+            "redis-cli ping    (on its machine)",
+        )
+
+
+def store_takes_no_writes(facts: Facts) -> Iterator[Problem]:
+    store = facts.store
+    if not store.refusal:
+        return
+    means = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
+    if "READONLY" in store.refusal or store.role == "slave":
+        yield Problem(f"the store at {store.place} is a replica", means, "let [coord] url lead to the master")
+    elif "OOM" in store.refusal or "maxmemory" in store.refusal:
+        yield Problem(f"the store at {store.place} is full", means, "redis-cli CONFIG SET maxmemory SIZE")
+    else:
+        yield Problem(f"the store takes no writes: {store.refusal}", means, "redis-cli INFO persistence")
+
+
+def store_nearly_full(facts: Facts) -> Iterator[Problem]:
+    store = facts.store
+    if store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb and not store.refusal:
+        yield Problem(
+            f"the store has {store.used_mb:g} of its {store.max_mb:g} MiB in use",
+            "When it is full it takes no results.",
+            "redis-cli CONFIG SET maxmemory SIZE",
+        )
+
+
+# -- queues
+
+
+def no_topology(facts: Facts) -> Iterator[Problem]:
+    queues = facts.queues
+    if queues and not queues.note and all(queue.name != DLQ for queue in queues.queues):
+        yield Problem(
+            f"the broker has no queue {DLQ}", "It is not prepared: workers do not start.", "fogactors topology apply"
+        )
+
+
+def no_worker(facts: Facts) -> Iterator[Problem]:
+    """Find queues from which nobody takes what waits, by the command that would."""
+    found: dict[str, list[QueueState]] = {}
+    for queue in _of_applications(facts):
+        if queue.ready and not queue.consumers and not queue.is_paused and not _is_helped(queue, facts):
+            found.setdefault(_worker_command(queue, facts.tiers), []).append(queue)
+    for command, queues in found.items():
+        waiting = sum(queue.ready for queue in queues)
+        yield Problem(
+            f"{', '.join(queue.name for queue in queues)}: {_count(waiting, 'message')} {_waits(waiting)}, and nobody "
+            f"takes {'it' if waiting == 1 else 'them'}",
+            "There is no worker, or it is paused (`fogactors resume`).",
+            command,
+        )
+
+
+def no_matching_worker(facts: Facts) -> Iterator[Problem]:
+    if beats := [beat for beat in facts.processes or () if beat.unknown]:
+        names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
+        nodes = ", ".join(sorted({beat.node for beat in beats}))
+        yield Problem(
+            f"tasks are waiting for a matching worker: {names}",
+            f"Workers on {nodes} do not know their name or signature, which is normal during a deploy. "
+            "The tasks are dead-lettered after [tasks] unknown_for_s.",
+            "finish the deploy, or search the workers' logs for TaskUnknown",
+        )
+
+
+def queue_paused(facts: Facts) -> Iterator[Problem]:
+    for queue in _of_applications(facts):
+        if queue.is_paused and queue.ready:
+            yield Problem(
+                f"{queue.name} is paused, and {_count(queue.ready, 'task')} {_waits(queue.ready)} in it",
+                "No executor takes them until somebody resumes the queue.",
+                f"fogactors resume --queue {shlex.quote(queue.name)}",
+            )
+
+
+def queue_full(facts: Facts) -> Iterator[Problem]:
+    for queue in _of_applications(facts):
+        limit = queue.max_length
+        if limit is None or queue.ready < NEAR * limit:
+            continue
+        is_full = queue.ready >= limit
+        if queue.drops_oldest:
+            means = "Its oldest messages are lost." if is_full else "When it is full its oldest messages are lost."
+        else:
+            means = "Submits to it fail." if is_full else "When it is full submits to it fail."
+        yield Problem(
+            f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
+            f"{means} It needs more workers.",
+            _worker_command(queue, facts.tiers),
+        )
+
+
+def results_pending(facts: Facts) -> Iterator[Problem]:
+    queue = _queue(facts, RESULTS_PENDING)
+    if queue and queue.ready:
+        is_reaped = queue.consumers > 0
+        yield Problem(
+            f"{_count(queue.ready, 'result')} {_waits(queue.ready)} in {RESULTS_PENDING}",
+            "The store did not take them, so nobody sees them yet. "
+            + ("dlq-reaper copies them when it does." if is_reaped else "dlq-reaper would copy them, and none runs."),
+            "fogactors nodes" if is_reaped else "fogactors run dlq-reaper",
+        )
+
+
+# -- dead letters
+
+
+def no_reaper(facts: Facts) -> Iterator[Problem]:
+    queue = _queue(facts, DLQ)
+    if queue and not queue.consumers:
+        wait = f" {_count(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
+        yield Problem(
+            "no dlq-reaper runs",
+            f"New dead letters are in no list, and none is tried again.{wait}",
+            "fogactors run dlq-reaper",
+        )
+
+
+def dead_letters(facts: Facts) -> Iterator[Problem]:
+    letters = facts.letters
+    if letters and letters.last:
+        last = letters.last
+        yield Problem(
+            f"{_count(letters.parked, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
+            f"{last.error or last.reason}",
+            "These were given up on. Look at them, then replay or purge them.",
+            "fogactors dlq list",
+        )
+
+
+# -- processes
+
+
+def wrong_clock(facts: Facts) -> Iterator[Problem]:
+    skews = {beat.node: beat.clock_skew_s for beat in facts.processes or () if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
+    for node, skew_s in skews.items():
+        yield Problem(
+            f"the clock of {node} is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's",
+            "Tasks do not depend on it, but the times in its log and its TLS do.",
+            "timedatectl set-ntp true    (on that machine)",
+        )
+
+
+RULES: Final[tuple[Callable[[Facts], Iterator[Problem]], ...]] = (
+    broker_down,
+    broker_short_of_memory_or_disk,
+    cluster_member_down,
+    store_down,
+    store_takes_no_writes,
+    store_nearly_full,
+    no_topology,
+    no_worker,
+    no_matching_worker,
+    queue_paused,
+    queue_full,
+    results_pending,
+    no_reaper,
+    dead_letters,
+    wrong_clock,
+)
+
+
+# -- queues and their workers
+
+
+def _queue(facts: Facts, name: str) -> QueueState | None:
+    return next((queue for queue in facts.queues.queues if queue.name == name), None) if facts.queues else None
+
+
+def _of_applications(facts: Facts) -> list[QueueState]:
+    """Return the queues whose messages somebody has to take, without those of the reaper and of single processes."""
+    queues = facts.queues.queues if facts.queues else ()
+    others = (DLQ, RESULTS_PENDING)
+    return [
+        queue
+        for queue in queues
+        if not queue.is_feed and queue.name not in others and not queue.name.startswith(control_queue(""))
+    ]
+
+
+def _place(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
+    """Return the service and the tier whose tasks a queue holds; an empty service: tasks of none. `None`: it is another
+    queue."""
+    light = tiers[0]
+    if queue.startswith(WORK_PREFIX):
+        name = next((queue.removesuffix(end) for end in (".high", ".low") if queue.endswith(end)), queue).removeprefix(
+            WORK_PREFIX
+        )
+        tier = next((tier for tier in tiers[1:] if name.endswith(f".{tier}")), light)
+        return name.removesuffix(f".{tier}") if tier != light else name, tier
+    places = {task_queue(priority, tier, light): tier for tier in tiers for priority in PRIORITIES}
+    return ("", places[queue]) if queue in places else None
+
+
+def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
+    place = _place(queue.name, tiers)
+    if place is None:
+        return f"start the program that reads {queue.name}"
+    service, tier = place
+    if not service:
+        return f"fogactors run tier-executor --tier {tier} --import MODULE"
+    option = () if tier == tiers[0] else ("--tier", tier)
+    return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # any client may name a queue
+
+
+def _is_helped(queue: QueueState, facts: Facts) -> bool:
+    """Return whether a larger tier takes these tasks. Its executor reads the queue only while it has free slots."""
+    place = _place(queue.name, facts.tiers)
+    if place is None:
+        return False
+    service, tier = place
+    larger = facts.tiers[facts.tiers.index(tier) + 1 :]
+    served: set[str] = set()
+    for beat in facts.processes or ():
+        if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
+            served.update((beat.tier or "").split(","))
+    return tier not in served and not served.isdisjoint(larger)  # its own executor reads it always, unless paused
+
+
+# -- words
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number:,} {what}{'' if number == 1 else 's'}"
+
+
+def _waits(number: int) -> str:
+    return "waits" if number == 1 else "wait"
+
+
+def _are(things: list[str]) -> str:
+    return "is" if len(things) == 1 else "are"

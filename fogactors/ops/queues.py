@@ -1,0 +1,360 @@
+"""Read what waits in the queues of an installation, and how fast it moves.
+
+RabbitMQ tells it by its management API. Without one, passive declares give the lengths and the consumers. The broker of
+`fogactors up` tells it by a call, which that process serves beside its store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from fnmatch import fnmatchcase
+from itertools import takewhile
+from typing import Any, Final
+
+import anyio
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fogactors.bus.base import Message
+from fogactors.bus.embedded import MemoryBroker, QueueDepth
+from fogactors.bus.management import Management
+from fogactors.calls import BAD_VALUE
+from fogactors.config.settings import Settings
+from fogactors.config.topology import topology_of
+from fogactors.errors import AccessRefused, BusUnavailable, CoordError, NoSuchService, QueueMissing
+from fogactors.messages import PRIORITIES, UTC
+from fogactors.messaging.rpc_client import RPCClient
+from fogactors.messaging.rpc_server import RPCServer
+from fogactors.messaging.session import Session
+from fogactors.ops.topology import open_management
+from fogactors.runtime.reach import Clients
+from fogactors.store.types import PAUSED_QUEUES, Coord
+from fogactors.tasks.commands import CommandClient
+from fogactors.tasks.times import utc_now
+from fogactors.wire.access import control_queue
+from fogactors.wire.topology import PARKED, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
+from fogactors.wire.work import work_delay_queue, work_queue
+
+QUEUES: Final = "fogactors.queues"
+"""The service of a `fogactors up` that measures its queues."""
+MEASURE_S: Final = 1.0
+ANSWER_S: Final = 10.0
+PAUSED_S: Final = 1.0
+"""Time for the store to say which queues are paused. The queues are shown without it, too."""
+AGED: Final = 20
+"""The longest queues of a RabbitMQ whose oldest message is estimated; each costs a request or two."""
+SAMPLES: Final = ((600, 5), (3600, 60))
+"""The seconds for which RabbitMQ keeps samples by default, and the seconds between them."""
+WORKER: Final = "worker-"
+"""The prefix of the role in the heartbeats of a service's worker."""
+
+
+class QueueState(Struct, frozen=True, kw_only=True):
+    """A queue.
+
+    Attributes:
+        ready: Messages that wait for a consumer.
+        held: Messages that consumers hold and have not settled; `None`: unknown, as in the other fields.
+        delayed: Messages whose delay is over, and which come back when the queue has room.
+        in_per_s: Messages that came, in a second.
+        out_per_s: Messages that were settled, in a second.
+        oldest_s: Seconds that the next message has waited. For RabbitMQ an estimate, see `oldest_s_of`.
+        consumed_by: The names of the consumers' connections.
+        max_length: The length from which on the queue is full.
+        drops_oldest: whether a full queue drops its oldest message. Others refuse the new one.
+        is_system: Whether it belongs to fogactors, and not to an application.
+        has_tasks: Whether executors consume it, so that it can be paused.
+    """
+
+    name: str
+    ready: int
+    consumers: int
+    held: int | None = None
+    delayed: int = 0
+    in_per_s: float | None = None
+    out_per_s: float | None = None
+    max_length: int | None = None
+    drops_oldest: bool = False
+    is_system: bool = False
+    oldest_s: float | None = None
+    consumed_by: tuple[str, ...] = ()
+    has_tasks: bool = False
+    is_paused: bool = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Return whether it is empty, and nothing went through it."""
+        return not (self.ready or self.held or self.delayed or self.in_per_s or self.out_per_s)
+
+    @property
+    def is_feed(self) -> bool:
+        """Return whether it keeps messages for anybody who wants to read them, so that they need no consumer."""
+        return self.name == PARKED or (self.name in _FEEDS and not self.consumers)
+
+    @property
+    def backlog_s(self) -> float | None:
+        """Return the seconds until the messages that wait now are settled; `None`: unknown, or never."""
+        if not self.ready:
+            return 0.0
+        return self.ready / self.out_per_s if self.out_per_s else None
+
+
+_OWN: Final = control_queue("")
+"""The prefix of the queues that each process has for commands and answers."""
+_CALLS: Final = f"{RPC_PREFIX}fogactors."
+"""The prefix of the queues for calls that `fogactors up` serves."""
+_FEEDS: Final = ("results.success", "results.failed", "metrics.node")
+
+
+class Queues(Struct, frozen=True, kw_only=True):
+    """The queues, by name.
+
+    Attributes:
+        delayed: Messages whose delay runs. They are in queues for all, so which one they come back to is unknown.
+        note: Why some fields are unknown; empty: none is.
+        trouble: Why the broker of a `fogactors up` takes no messages, such as a full disk; empty: it does.
+    """
+
+    queues: tuple[QueueState, ...]
+    delayed: int = 0
+    note: str = ""
+    trouble: str = ""
+
+
+def is_up(settings: Settings) -> bool:
+    """Return whether the broker of these settings is that of a `fogactors up`, which has the store, too."""
+    return settings.coord.url.startswith("amqp")
+
+
+async def read_queues(settings: Settings, names: Sequence[str] = (), clients: Clients | None = None) -> Queues:
+    """Return the queues of the broker, or those with these names or patterns.
+
+    Raises:
+        BusUnavailable: The broker does not answer.
+        AccessRefused: It refuses the login.
+    """
+    note = trouble = ""
+    clients, paused = clients or Clients(settings), frozenset[str]()
+    try:
+        if is_up(settings):
+            measured = await _of_up(settings.bus.url)
+            found, trouble = measured.queues, measured.trouble
+        else:
+            found = await _of_rabbitmq(settings)
+    except (BusUnavailable, AccessRefused, NoSuchService) as error:
+        found, note = await _by_declares(clients, names), f"the other columns are unknown: {error}"
+    system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
+    with anyio.move_on_after(PAUSED_S), suppress(CoordError):
+        async with clients.store("queues") as coord:
+            paused = await coord.members(PAUSED_QUEUES)
+    queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found), system)
+    if names:
+        queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
+        delayed = 0
+    return Queues(queues=queues, delayed=delayed, note=note, trouble=trouble)
+
+
+def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
+    """Add what waits in the delay queue of a queue to that queue. Return the queues, and the sum of the delays that
+    they share."""
+    by_name = {queue.name: queue for queue in found}
+    delayed = sum(queue.ready for queue in by_name.values() if delayed_s(queue.name))
+    queues = [
+        replace(
+            queue,
+            delayed=by_name[due_queue(name)].ready if due_queue(name) != name and due_queue(name) in by_name else 0,
+            is_system=name in system or name.startswith(_OWN),
+            has_tasks=work_delay_queue(name) in by_name,
+        )
+        for name, queue in sorted(by_name.items())
+        if not delayed_s(name) and not is_delay_queue(name)
+    ]
+    return tuple(queues), delayed
+
+
+def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
+    """Return the queues without those that have nothing to do: the system's, and those that an application's queue has
+    beside it for its priorities and tiers. A feed without readers has nothing to do, however much it keeps."""
+    names = [each.name for each in queues]
+
+    def is_folded(queue: QueueState) -> bool:
+        is_idle = (queue.is_idle or queue.is_feed or queue.name.startswith(_OWN)) and not queue.is_paused
+        return is_idle and (queue.is_system or any(queue.name.startswith(f"{name}.") for name in names))
+
+    return [each for each in queues if not is_folded(each)]
+
+
+def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str, str]]) -> list[QueueState]:
+    names: dict[str, set[str]] = {}
+    for queue, name in consumers:
+        names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))  # our clients have two connections
+    return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
+
+
+async def set_paused(coord: Coord, commands: CommandClient, queues: Iterable[str], *, paused: bool) -> None:
+    """Pause or resume task queues for all executors, also for those that start later.
+
+    Raises:
+        CoordError: The change could not be stored.
+        BusError: It is stored, but running executors were not told. Repeat it.
+    """
+    for queue in queues:
+        await (coord.join if paused else coord.leave)(PAUSED_QUEUES, queue)
+    await commands.ask("refresh", wait_s=0)
+
+
+# -- RabbitMQ
+
+
+async def _of_rabbitmq(settings: Settings) -> list[QueueState]:
+    async with open_management(settings) as management:
+        rows = await management.queues()
+        if rows and not any("messages_ready" in row for row in rows):
+            raise BusUnavailable(f"{management} has no statistics")
+        queues = _with_consumers(map(state_of_row, rows), await management.consumers())
+        waiting = [it for it in queues if it.ready and not (it.is_feed or delayed_s(it.name))]
+        longest = sorted(waiting, key=lambda queue: -queue.ready)[:AGED]
+        ages = {queue.name: await _estimate_oldest(management, queue.name) for queue in longest}
+        return [replace(queue, oldest_s=ages.get(queue.name)) for queue in queues]
+
+
+async def _estimate_oldest(management: Management, queue: str) -> float | None:
+    oldest_s = 0.0
+    with suppress(AccessRefused):  # the queue was deleted meanwhile
+        for age_s, every_s in SAMPLES:
+            oldest_s = max(oldest_s, oldest_s_of(await management.samples(queue, age_s, every_s)))
+            if oldest_s < age_s - 2 * every_s:
+                break
+    return oldest_s or None
+
+
+def oldest_s_of(row: Mapping[str, Any]) -> float:
+    """Return the seconds that a queue's next message has waited at least, from the samples of the management API.
+
+    RabbitMQ does not tell it for quorum queues, and a look at the message would count as a delivery. But if more
+    messages waited at some time than were delivered since, one of them still waits.
+    """
+    lengths: list[dict[str, int]] = row.get("messages_ready_details", {}).get("samples", [])
+    counts: list[dict[str, int]] = row.get("message_stats", {}).get("deliver_get_details", {}).get("samples", [])
+    since = {each["timestamp"]: counts[0]["sample"] - each["sample"] for each in counts}
+    waited = list(takewhile(lambda each: each["sample"] > since.get(each["timestamp"], 0), lengths))
+    return (waited[0]["timestamp"] - waited[-1]["timestamp"]) / 1000 if waited else 0.0
+
+
+def state_of_row(row: Mapping[str, Any]) -> QueueState:
+    """Return the state of a queue from its row in the management API."""
+    policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # a list, if there is none
+    arguments: dict[str, Any] = row.get("arguments") or {}
+    lengths = [each for each in (policy.get("max-length"), arguments.get("x-max-length")) if each is not None]
+    overflow = policy.get("overflow") or arguments.get("x-overflow")
+    return QueueState(
+        name=row["name"],
+        ready=row.get("messages_ready", 0),
+        held=row.get("messages_unacknowledged", 0),
+        consumers=row.get("consumers", 0),
+        in_per_s=_rate(row, "publish"),
+        out_per_s=_rate(row, "ack") + _rate(row, "deliver_no_ack") + _rate(row, "get_no_ack"),
+        max_length=min(lengths, default=None),
+        drops_oldest=bool(lengths) and overflow != "reject-publish",
+    )
+
+
+def _rate(row: Mapping[str, Any], what: str) -> float:
+    return float(row.get("message_stats", {}).get(f"{what}_details", {}).get("rate", 0.0))
+
+
+async def _by_declares(clients: Clients, names: Sequence[str]) -> list[QueueState]:
+    """Ask for the queues that are known by name: those of the settings, and of the services whose workers beat."""
+    known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
+    with suppress(CoordError):
+        async with clients.store("queues") as coord:
+            services = [beat.role.removeprefix(WORKER) for beat in await coord.beats() if beat.role.startswith(WORKER)]
+            known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
+    known += [due_queue(name) for name in known if not is_delay_queue(name)]
+    found: list[QueueState] = []
+    async with clients.bus("queues") as bus:
+        for name in dict.fromkeys((*known, *names)):
+            with suppress(QueueMissing, AccessRefused):  # this user may not see it
+                info = await bus.inspect(name)
+                found.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
+    return found
+
+
+# -- `fogactors up`
+
+
+class Measure(Struct, frozen=True):
+    """The request to measure the queues for some seconds."""
+
+    seconds: float = MEASURE_S
+
+
+class Measured(Struct, frozen=True):
+    """The answer. `trouble` is as in `Queues`."""
+
+    queues: list[QueueState]
+    trouble: str
+
+
+@asynccontextmanager
+async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerator[None]:
+    """Measure the queues of a broker when a command calls for it."""
+
+    async def measure(request: Measure) -> Measured:
+        before, began = broker.depths(), anyio.current_time()
+        await anyio.sleep(request.seconds)
+        passed_s = anyio.current_time() - began
+        # This call itself would be seen in the queues of such calls.
+        depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
+        queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
+        queues = [it if it.is_feed else replace(it, oldest_s=_waited_s(broker.head(it.name))) for it in queues]
+        queues = _with_consumers(queues, broker.consumers())
+        return Measured(queues, broker.journal.trouble if broker.journal else "")
+
+    async with RPCServer(session, QUEUES, concurrency=100) as server:
+        server.register_handler(measure)
+        await server.start()
+        yield
+
+
+def _measured(before: QueueDepth | None, after: QueueDepth, passed_s: float) -> QueueState:
+    came = after.taken - (before.taken if before else 0)
+    left = came - _length(after) + (_length(before) if before else 0)
+    return QueueState(
+        name=after.name,
+        ready=after.ready,
+        held=after.unsettled,
+        consumers=after.consumers,
+        in_per_s=came / passed_s,
+        out_per_s=max(0, left) / passed_s,
+        max_length=after.max_length,
+        drops_oldest=after.drops_oldest and after.max_length is not None,
+    )
+
+
+class _Times(Struct):
+    """The times in a task, a call or an event."""
+
+    not_before: UTC | None = None
+    created: UTC | None = None
+    timestamp: UTC | None = None
+
+
+def _waited_s(message: Message | None) -> float | None:
+    """Return the seconds since a message was made or became due; `None` if it does not say."""
+    with suppress(*BAD_VALUE):
+        times = msgspec.json.decode(message.body if message else b"{}", type=_Times)
+        if since := times.not_before or times.created or times.timestamp:
+            return max(0.0, (utc_now() - since).total_seconds())
+    return None
+
+
+def _length(depth: QueueDepth) -> int:
+    return depth.ready + depth.unsettled + depth.stalled
+
+
+async def _of_up(url: str) -> Measured:
+    async with RPCClient(url, name="fogactors queues") as client:
+        return await client.call(QUEUES, Measure(), returns=Measured, timeout=ANSWER_S)

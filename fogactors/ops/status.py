@@ -1,0 +1,244 @@
+"""Collect what an operator has to know of an installation: its broker, store, processes, queues and dead letters.
+
+`read_facts` asks for it, and `fogactors.ops.problems` judges it. What does not answer is itself a fact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import anyio
+from msgspec import Struct
+
+from fogactors.config.settings import Settings
+from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, CoordUnavailable
+from fogactors.messages import Beat
+from fogactors.ops.dlq import Selection, find
+from fogactors.ops.queues import Queues, is_up, read_queues
+from fogactors.ops.topology import open_management
+from fogactors.runtime.reach import Clients
+from fogactors.store.dlq import ParkedLetter
+from fogactors.store.types import Coord
+
+CONNECT_S: Final = 3.0
+"""Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
+LAST_ERRORS: Final = 3
+MIB: Final = 1 << 20
+UP: Final = "fogactors up"
+
+
+class BrokerNode(Struct, frozen=True, kw_only=True):
+    """A member of the RabbitMQ cluster. `alarms`: what it is short of, `memory` or `disk`."""
+
+    name: str
+    running: bool
+    alarms: tuple[str, ...] = ()
+    data_dir: str = ""
+
+
+class BrokerFacts(Struct, frozen=True, kw_only=True):
+    """The broker.
+
+    Attributes:
+        place: Its hosts, and the virtual host or the database.
+        kind: The program and its version.
+        error: Why it cannot be reached; empty: it can.
+        nodes: The members of the cluster; empty: unknown, or `fogactors up`.
+    """
+
+    place: str
+    kind: str = ""
+    error: str = ""
+    nodes: tuple[BrokerNode, ...] = ()
+
+
+class StoreFacts(Struct, frozen=True, kw_only=True):
+    """The store.
+
+    Attributes:
+        place: Its hosts, and the virtual host or the database.
+        kind: The program and its version.
+        error: Why it cannot be reached; empty: it can.
+        refusal: Why it takes no writes; empty: it does.
+        role: `master` or `slave`, as Redis says; `None`: unknown, as in the other fields.
+        used_mb, max_mb: Its memory, and how much it may take; 0: as much as there is.
+        eviction: Redis' `maxmemory-policy`.
+        keeps: Redis' `appendonly`: whether it writes its data to disk.
+        sync: Redis' `appendfsync`.
+    """
+
+    place: str
+    kind: str = ""
+    error: str = ""
+    refusal: str = ""
+    role: str | None = None
+    used_mb: float | None = None
+    max_mb: float | None = None
+    eviction: str | None = None
+    keeps: bool | None = None
+    sync: str | None = None
+
+
+class LetterFacts(Struct, frozen=True, kw_only=True):
+    """The dead letters that nobody has replayed or purged: how many, and the newest.
+
+    `errors`: the newest letter of each of the last tasks that had one. `position`: of the index.
+    """
+
+    parked: int = 0
+    last: ParkedLetter | None = None
+    position: int | None = None
+    errors: tuple[ParkedLetter, ...] = ()
+
+
+class Facts(Struct, frozen=True, kw_only=True):
+    """An installation. `at`: by the store's clock. `None`: unknown, because the broker or the store does not answer."""
+
+    at: datetime
+    tiers: tuple[str, ...]
+    broker: BrokerFacts
+    store: StoreFacts
+    queues: Queues | None = None
+    processes: tuple[Beat, ...] | None = None
+    letters: LetterFacts | None = None
+
+
+async def read_facts(settings: Settings, before: Facts | None = None, clients: Clients | None = None) -> Facts:
+    """Ask the broker and the store at the same time.
+
+    Args:
+        before: The last facts, for what has not changed since.
+        clients: Connections to use instead of new ones.
+
+    Raises:
+        AccessRefused: The broker refuses the login.
+        ConfigError: The store does, or the settings name none.
+    """
+    if settings.coord.url.startswith("memory:"):
+        raise ConfigError("[coord] url names no store; name the Redis of the workers, e.g. by FOGACTORS_COORD__URL")
+    settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
+    reach = replace(clients, settings=settings) if clients else Clients(settings)
+    asked: list[tuple[BrokerFacts, Queues | None]] = []
+    stored: list[tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]] = []
+
+    async def ask_broker() -> None:
+        asked.append(await _read_broker(reach))
+
+    async def ask_store() -> None:
+        stored.append(await _read_store(reach, before and before.letters))
+
+    async with anyio.create_task_group() as asking:
+        asking.start_soon(ask_broker)
+        asking.start_soon(ask_store)
+    (broker, queues), (store, at, processes, letters) = asked[0], stored[0]
+    return Facts(
+        at=at,
+        tiers=tuple(tier.name for tier in settings.tiers),
+        broker=broker,
+        store=store,
+        queues=queues,
+        processes=processes,
+        letters=letters,
+    )
+
+
+def _place(url: str) -> str:
+    """Return a URL without its login and its options."""
+    return url.partition("://")[2].rpartition("@")[2].partition("?")[0]
+
+
+# -- the broker
+
+
+async def _read_broker(clients: Clients) -> tuple[BrokerFacts, Queues | None]:
+    settings = clients.settings
+    place = _place(settings.bus.url)
+    try:
+        async with clients.bus("status") as bus:
+            version = ".".join(map(str, bus.version))
+        queues = await read_queues(settings, clients=clients)
+    except BusUnavailable as error:
+        return BrokerFacts(place=place, error=str(error)), None
+    if is_up(settings):
+        return BrokerFacts(place=place, kind=UP), queues
+    try:
+        async with open_management(settings) as management:
+            rows = await management.nodes()
+    except (BusUnavailable, AccessRefused):  # the note of the queues says why
+        return BrokerFacts(place=place, kind=f"RabbitMQ {version}"), queues
+    version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
+    nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
+    return BrokerFacts(place=place, kind=f"RabbitMQ {version}", nodes=nodes), queues
+
+
+def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
+    """Return a member of the cluster from its row in the management API."""
+    alarms = [what for what, key in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")) if row.get(key)]
+    return BrokerNode(
+        name=row["name"], running=row.get("running", False), alarms=tuple(alarms), data_dir=row.get("db_dir", "")
+    )
+
+
+# -- the store
+
+
+async def _read_store(
+    clients: Clients, known: LetterFacts | None
+) -> tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]:
+    place, at = _place(clients.settings.coord.url), datetime.now(UTC)
+    processes: tuple[Beat, ...] | None = None
+    letters: LetterFacts | None = None
+    try:
+        async with clients.store("status") as coord:
+            at = coord.clock.now()
+            facts = await _describe(coord, place, is_up(clients.settings))
+            with suppress(CoordUnavailable):  # a replica may refuse to forget old heartbeats
+                processes = tuple(await coord.beats())
+                letters = await _read_letters(coord, known)
+    except CoordUnavailable as error:
+        facts = StoreFacts(place=place, error=str(error))
+    return facts, at, processes, letters
+
+
+async def _describe(coord: Coord, place: str, is_of_up: bool) -> StoreFacts:
+    refusal = ""
+    try:
+        await coord.check_writable()
+    except CoordUnavailable as error:
+        refusal = str(error)
+    if is_of_up:
+        return StoreFacts(place=place, kind=UP, refusal=refusal)
+    from fogactors.store.client import RedisCoord  # here, for what its library costs
+
+    info = await coord.describe() if isinstance(coord, RedisCoord) else {}
+    return StoreFacts(
+        place=place,
+        kind=f"Redis {info.get('redis_version', '')}".strip(),
+        refusal=refusal,
+        role=info.get("role"),
+        used_mb=_mb(info.get("used_memory")),
+        max_mb=_mb(info.get("maxmemory")),
+        eviction=info.get("maxmemory_policy"),
+        keeps=bool(info["aof_enabled"]) if "aof_enabled" in info else None,
+        sync=info.get("appendfsync"),
+    )
+
+
+def _mb(size: int | None) -> float | None:
+    return None if size is None else round(size / MIB, 1)
+
+
+async def _read_letters(coord: Coord, known: LetterFacts | None) -> LetterFacts:
+    position = await coord.letters.position()
+    if known is not None and known.position == position:  # reading all letters takes a while
+        return known
+    parked, newest = 0, dict[str | None, ParkedLetter]()
+    async for letters in find(coord, Selection()):
+        parked += len(letters)
+        newest |= {letter.name: letter for letter in letters}
+    errors = tuple(sorted(newest.values(), key=lambda letter: -letter.offset)[:LAST_ERRORS])
+    return LetterFacts(parked=parked, last=errors[0] if errors else None, position=position, errors=errors)

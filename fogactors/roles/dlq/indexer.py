@@ -1,0 +1,273 @@
+"""Keeps the index of dead letters up to date with their stream; a part of `dlq-reaper`.
+
+The index stores its position in the stream in the same step as the records. So an indexer that starts has nothing to
+remember: it reads on from that position, or from the beginning if the index was wiped. If two reapers read the same
+records, the second finds them applied.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Final, TypeVar
+
+import anyio
+from msgspec import Struct
+
+from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.core import Actor, Exit
+from fogactors.errors import ActorError, BusError, CoordError, CoordUnavailable
+from fogactors.messages import DeadLetter, DeadLetterFate
+from fogactors.roles.base import RoleContext
+from fogactors.store.dlq import ParkedLetter
+from fogactors.tasks.deadletter import FATE_TYPE, publish_fate
+from fogactors.tasks.replay import entry_of
+from fogactors.wire.codec import decode
+from fogactors.wire.topology import PARKED
+
+PREFETCH: Final = 64
+"""Records in hand, and so the largest batch. A record may have a body of a megabyte or two, so not thousands."""
+LOOK_S: Final = 2.0
+"""Seconds between two questions for the index's position, and between two tries while it is unavailable."""
+PROOF_S: Final = 5.0
+"""Seconds for which the stream may take to deliver the record at the index's position."""
+COORD_TIMEOUT_S: Final = 2.0
+SWEEP_S: Final = 60.0
+SWEEP_TIMEOUT_S: Final = 10.0
+
+Step = Callable[[], Awaitable[None]]
+T = TypeVar("T")
+
+
+class LetterIndexBehind(Struct, frozen=True, kw_only=True):
+    """The index was wiped or set back, or the stream was declared anew. The stream is read again from behind
+    `position`, or from its beginning (`None`); `was` is the position before."""
+
+    at: datetime
+    worker: str
+    position: int | None
+    was: int | None
+
+    level = "warning"
+
+
+class LetterIndexAway(Struct, frozen=True, kw_only=True):
+    """The index is unavailable, or has recovered (`away` is false). Dead letters are stored in the stream meanwhile."""
+
+    at: datetime
+    worker: str
+    away: bool
+    error: str = ""
+
+    level = "warning"
+
+
+class LetterRecordSkipped(Struct, frozen=True, kw_only=True):
+    """The record at `offset` of the stream is neither a dead letter nor a fate. `total`: skipped since the start."""
+
+    at: datetime
+    worker: str
+    offset: int
+    error: str
+    total: int
+
+    level = "warning"
+
+
+class DLQIndexer(Actor[Step]):
+    """Applies the records of the stream in batches. They wait in a deque and not in the mailbox, so that all that is
+    there is one batch. They are acked when the index has them, and until then the prefetch stops the broker."""
+
+    def __init__(self, context: RoleContext, bus: Bus) -> None:
+        self._bus = bus
+        self._coord = context.coord
+        self._worker = f"{context.node}/dlq-reaper"
+        self._dlq = context.dlq
+        self._publish_s = context.executor(context.tiers.lightest.name).publish_timeout_s
+        self._now = context.now
+        self._consumer: Consumer | None = None
+        self._waiting: deque[Delivery] = deque()
+        self._position: int | None = None
+        """The position of the index, as far as we know."""
+        self._unproven_since: float | None = None
+        """When reading began at that position, until the stream has delivered a record there."""
+        self._rewound = False
+        """The stream was declared anew and is read from its start, so its offsets may lie before the position."""
+        self._away = False
+        self._skipped = 0
+
+    async def run(self) -> None:
+        self.ctx.send_every(LOOK_S, self._look)
+        self.ctx.send_every(SWEEP_S, self._sweep)
+        self._tell(self._look)
+        await super().run()
+
+    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        with anyio.move_on_after(3.0, shield=True), suppress(BusError):
+            await self._close()
+
+    async def handle(self, message: Step) -> None:
+        if self._bus.is_open:  # else the link is about to restart this actor
+            try:
+                await message()
+            except CoordError as error:
+                self._emit_away(away=True, error=str(error))
+
+    def _tell(self, step: Step) -> None:
+        with suppress(ActorError):  # by the mailbox, because a ref would reach the next incarnation
+            self.ctx.mailbox.put_nowait(step)
+
+    # -- reading
+
+    async def _look(self) -> None:
+        """Compare our position with the index's. Raises `CoordError`, `BusError`."""
+        position = await self._ask(self._coord.letters.position())
+        if self._consumer is None:
+            await self._open(position)
+        elif self._waiting:
+            await self._work()
+        elif self._is_behind(position):
+            await self._read_again(position)
+        elif self._unproven_since is not None and self.ctx.now() - self._unproven_since >= PROOF_S:
+            await self._open(self._position, rewind=True)
+        elif position is not None:
+            self._position = position
+
+    async def _work(self) -> None:
+        """Apply the records in hand. They stay there if this raises `CoordError`. Raises `BusError`."""
+        while self._waiting:
+            batch = list(self._waiting)
+            if self._unproven_since is not None:
+                self._unproven_since = None
+                if self._position is not None and _offset(batch[0]) < self._position:
+                    return await self._open(self._position, rewind=True)
+            known = -1 if self._rewound or self._position is None else self._position
+            fresh = [each for each in batch if _offset(each) > known]
+            if fresh and not await self._apply(fresh):
+                continue
+            for each in batch:
+                self._waiting.popleft()
+                await each.ack()
+        return None
+
+    async def _apply(self, fresh: list[Delivery]) -> bool:
+        """Return whether the index has taken the records. Otherwise it is at another position."""
+        records = [record for record in map(self._read, fresh) if record is not None]
+        upto = _offset(fresh[-1])
+        position = await self._ask(self._coord.letters.apply(self._position, records, upto))
+        if position == upto:
+            if self._rewound and self._position is not None and _offset(fresh[0]) <= self._position:
+                self._emit_behind(None)
+            self._position, self._rewound = upto, False
+            return True
+        if self._is_behind(position):
+            await self._read_again(position)
+        else:  # another reaper has brought it further
+            self._position = position
+        return False
+
+    def _is_behind(self, position: int | None) -> bool:
+        return self._position is not None and (position is None or position < self._position)
+
+    def _read(self, delivery: Delivery) -> ParkedLetter | DeadLetterFate | None:
+        """Return a record for the index. One that cannot be read is skipped, or it would block all behind it."""
+        offset = _offset(delivery)
+        try:
+            if delivery.type == FATE_TYPE:
+                return decode(delivery.body, DeadLetterFate, delivery.content_type)
+            return entry_of(decode(delivery.body, DeadLetter, delivery.content_type), offset)
+        except Exception as error:
+            self._skipped += 1
+            at, text = self._now(), str(error)
+            self.ctx.emit(
+                LetterRecordSkipped(at=at, worker=self._worker, offset=offset, error=text, total=self._skipped)
+            )
+            return None
+
+    async def _read_again(self, position: int | None) -> None:
+        self._emit_behind(position)
+        await self._open(position)
+
+    async def _open(self, position: int | None, *, rewind: bool = False) -> None:
+        """Read the stream from `position` on, or from its start if it does not reach that far (`rewind`).
+
+        The record at `position` itself is read once more, to prove that this is the stream that the index knows. For an
+        offset beyond the end of a stream the broker would wait in silence.
+        """
+        await self._close()
+        waiting: deque[Delivery] = deque()
+
+        def take(delivery: Delivery) -> None:
+            waiting.append(delivery)
+            if len(waiting) == 1:
+                self._tell(self._work)
+
+        async def close_lost() -> None:
+            if waiting is self._waiting:
+                await self._close()
+
+        self._waiting, self._position, self._rewound = waiting, position, rewind
+        from_start = rewind or position is None
+        self._unproven_since = None if from_start else self.ctx.now()
+        self._consumer = await self._bus.consume(
+            PARKED,
+            take,
+            prefetch=PREFETCH,
+            on_lost=lambda _: self._tell(close_lost),
+            offset="first" if from_start else position,
+        )
+
+    async def _close(self) -> None:
+        consumer, self._consumer = self._consumer, None
+        self._waiting = deque()
+        if consumer is not None:
+            await consumer.close()
+
+    # -- forgetting
+
+    async def _sweep(self) -> None:
+        """Remove letters that the stream has forgotten, and purge those whose reason has a shorter retention.
+
+        Raises `CoordError`. Letters that it does not reach in time are left to the next sweep.
+        """
+        now, letters = self._now(), self._coord.letters
+        await self._ask(letters.sweep(now - timedelta(seconds=self._dlq.retention_s)))
+        if not any(policy.retention_s for policy in self._dlq.policies.values()):
+            return
+        with anyio.move_on_after(SWEEP_TIMEOUT_S), suppress(BusError):
+            fates = [
+                DeadLetterFate(id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker)
+                async for batch in letters.scan()
+                for entry in batch
+                if self._dlq.policy(entry.reason).purges(entry, now)
+            ]
+            for fate in fates:
+                await publish_fate(self._bus, fate, timeout=self._publish_s)
+
+    # -- the store and events
+
+    async def _ask(self, answer: Awaitable[T]) -> T:
+        """Wait for the index's answer. Raises `CoordError`."""
+        try:
+            with anyio.fail_after(COORD_TIMEOUT_S):
+                result = await answer
+        except TimeoutError:
+            raise CoordUnavailable(f"silent for {COORD_TIMEOUT_S:g} s") from None
+        self._emit_away(away=False)
+        return result
+
+    def _emit_away(self, *, away: bool, error: str = "") -> None:
+        if away != self._away:
+            self._away = away
+            self.ctx.emit(LetterIndexAway(at=self._now(), worker=self._worker, away=away, error=error))
+
+    def _emit_behind(self, position: int | None) -> None:
+        self.ctx.emit(LetterIndexBehind(at=self._now(), worker=self._worker, position=position, was=self._position))
+
+
+def _offset(delivery: Delivery) -> int:
+    if delivery.offset is None:
+        raise BusError(f"{PARKED!r} is no stream: its records have no offsets; `fogactors topology diff` says more")
+    return delivery.offset

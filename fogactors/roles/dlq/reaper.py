@@ -1,0 +1,382 @@
+"""`dlq-reaper`: gives every dead letter its end and its place in the stream, so that nobody waits for it for ever.
+
+A task that the broker gave up on has no result yet, so it is recorded here as `worker_lost`, unless there is one after
+all. While the store is unavailable that result waits in `results.pending`, as an executor's results do, and no letter
+waits for it. An executor records the result of a task that it gave up on itself, before it acks. Were it recorded here
+as well, the executor would take its own result for a duplicate and announce it to nobody.
+
+Every letter is published to the stream `dlq.parked`, and only then acked. In between, a policy may replay it.
+
+| step | after a crash behind it |
+|---|---|
+| record the result | the record is there, and stays |
+| or publish it to `results.pending` | it is there twice: one is recorded, the other counted as a duplicate |
+| publish the letter to the stream | the letter is there twice, with the same id, so it counts as one |
+| publish the replay | the same generation of the task runs twice at most, and is recorded once |
+| mark it in the index | the index shows that it was replayed, so only the next steps are repeated |
+| publish its fate to the stream | as above |
+| ack | |
+
+The reaper also records the results that were published to `results.pending` while the store was unavailable, and
+sets the limits of the history of tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Final, ParamSpec, TypeVar
+
+import anyio
+
+from fogactors.bus.base import Bus, Delivery, Message, fits_property
+from fogactors.bus.consuming import ConsumerActor
+from fogactors.calls import brief
+from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
+from fogactors.errors import BusError, CoordError, CoordUnavailable, FogError, WireError
+from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
+from fogactors.roles.base import RoleContext, controlled
+from fogactors.roles.dlq.flow_repairer import FlowRepairer
+from fogactors.roles.dlq.indexer import DLQIndexer
+from fogactors.store.types import Recorded
+from fogactors.tasks.deadletter import (
+    DEAD_LETTER_TYPE,
+    from_delivery,
+    publish_fate,
+    publish_letter,
+    reply_to_of,
+    result_of,
+    unhandled,
+    unreadable,
+)
+from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult, TaskDeadLettered
+from fogactors.tasks.executor.settle import announce
+from fogactors.tasks.history import HistoryConfig, HistoryWriter
+from fogactors.tasks.replay import Replay, replay_of
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.topology import DLQ, DLX, PARKED, RESULTS, RESULTS_PENDING
+
+PREFETCH: Final = 32
+RESULTS_PREFETCH: Final = 100
+"""Results in hand. They are recorded together, so that the store also writes them to its disk together: one by one, the
+results of a busy minute would take several minutes."""
+LATER_S: Final = 1.0
+"""Seconds before an unavailable store is asked again, or a step is repeated that the broker refused."""
+COORD_TIMEOUT_S: Final = 1.0
+LIMIT_EVERY_S: Final = 60.0
+"""The limits of the history are set again and again: the store may have lost them, and old records expire."""
+UNTOLD: Final = "result.untold"
+"""The type of a result in `results.pending` that nobody was told of; an executor announces its own before it publishes
+them there. `reply_to` is the task's."""
+
+Step = Callable[[], Awaitable[bool]]
+"""Work for the reaper. It returns whether it is done; otherwise it is called again later."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@dataclass(slots=True, eq=False)
+class _Held:
+    """An entry of `dlq` and how far it has come. After a refusal its steps go on from there."""
+
+    delivery: Delivery
+    letter: DeadLetter | None = None
+    ended: bool = False
+    stored: bool = False
+    fate: DeadLetterFate | None = None
+
+
+class DLQReaper(ConsumerActor):
+    """Handles one letter at a time: dead letters are rare, and so their order is kept."""
+
+    def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
+        super().__init__(bus)
+        self._history = history
+        self._coord = context.coord
+        self._worker = f"{context.node}/dlq-reaper"
+        config = context.executor(context.tiers.lightest.name)
+        self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
+        self._dlq = context.dlq
+        self._now = context.now
+        self._ask_again_at = 0.0
+        self._results: list[Delivery] = []
+
+    async def run(self) -> None:
+        await self.consume(DLQ, lambda delivery: self.put(partial(self._reap_or_store, _Held(delivery))), PREFETCH)
+        await self.consume(RESULTS_PENDING, self._take_result, RESULTS_PREFETCH)
+        await super().run()
+
+    async def on_message(self, message: Step) -> None:
+        if not self.bus.is_open:
+            return  # the link is about to restart this actor, and a publish would wait for it and delay that
+        if not await message():
+            # Not requeued: the broker would deliver it again at once, and again.
+            self.ctx.send_after(LATER_S, message)
+
+    # -- dead letters
+
+    async def _reap_or_store(self, held: _Held) -> bool:
+        try:
+            return await self._reap(held)
+        except Exception as error:  # it would be raised again each time, so the letter is kept together with it
+            return await self._store_bytes(held, error)
+
+    async def _reap(self, held: _Held) -> bool:
+        """Take the steps in the module's table. Return false if one was refused."""
+        delivery = held.delivery
+        letter = held.letter = held.letter or self._read(delivery)
+        given_up_by_broker = delivery.type != DEAD_LETTER_TYPE
+        if given_up_by_broker and not held.ended:
+            result = result_of(letter)
+            if result is not None and not await self._end(result, reply_to_of(delivery)):
+                return False
+            held.ended = True
+            if result is not None and self._history is not None:
+                task = decode(delivery.body, Task, delivery.content_type)
+                self._history.add(task, letter.origin, result.state, result.finished, error=result.error)
+        if not held.stored:
+            if not await self._store_letter(letter):
+                return False
+            held.stored = True
+            if given_up_by_broker:  # an executor has emitted this event itself
+                self._emit_given_up(letter)
+        if self._dlq.policy(letter.reason).replays(letter) and not await self._replay(held, letter):
+            return False
+        await delivery.ack()
+        return True
+
+    def _read(self, delivery: Delivery) -> DeadLetter:
+        now = self._now()
+        letter = from_delivery(delivery, now, self._worker)
+        # The writer's clock may be wrong by years, and then the letter would be forgotten at once or never.
+        keep_s = self._dlq.policy(letter.reason).retention_s or self._dlq.retention_s
+        if not 0 <= (now - letter.last).total_seconds() < keep_s:
+            letter.last = now
+        return letter
+
+    async def _store_bytes(self, held: _Held, error: Exception) -> bool:
+        if not held.stored:
+            letter = unhandled(held.delivery, error, self._now(), self._worker)
+            if not await self._store_letter(letter):
+                return False
+            self._emit_given_up(letter)
+        await held.delivery.ack()
+        return True
+
+    async def _store_letter(self, letter: DeadLetter) -> bool:
+        if not await self._publish(PARKED, letter):
+            return False
+        self.ctx.emit(DeadLetterStored(at=self._now(), worker=self._worker, letter_id=letter.id, reason=letter.reason))
+        return True
+
+    async def _end(self, result: TaskResult, reply_to: str | None) -> bool:
+        """Record the result, or publish it to `results.pending`. Return false if neither was possible.
+
+        In the second case it is not announced, because the store may already have another result.
+        """
+        recorded = await self._record(result)
+        if recorded is None:
+            reply_to = reply_to if fits_property(reply_to or "") else None
+            message = Message(encode(result), type=UNTOLD, reply_to=reply_to)
+            return await self._accepted(self.bus.publish, RESULTS, RESULTS_PENDING, message, timeout=self._publish_s)
+        if recorded == "recorded":
+            announce(self.bus, result, reply_to)
+        return True
+
+    def _emit_given_up(self, letter: DeadLetter) -> None:
+        self.ctx.emit(
+            TaskDeadLettered(
+                at=letter.last,
+                worker=self._worker,
+                reason=letter.reason,
+                task_id=letter.task_id or "",
+                name=letter.name or "",
+                origin=letter.origin or "",
+                traceparent=letter.traceparent,
+                error=brief(letter.error),
+            )
+        )
+
+    # -- replay by policy
+
+    async def _replay(self, held: _Held, letter: DeadLetter) -> bool:
+        """Publish the task once more. Return false if the broker refused. A letter that cannot be replayed stays in the
+        stream, and counts as done."""
+        if held.fate is None:
+            replay = self._replay_of(letter)
+            if replay is None:
+                return True
+            # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
+            known = await self._ask(self._coord.letters.get, letter.id)
+            if known is not None and known.generation > letter.generation:
+                return True
+            at, by = self._now(), self._worker
+            record = await self._ask(self._coord.result, letter.task_id) if letter.task_id is not None else None
+            if known is not None and known.generation == letter.generation and known.state == "replayed":
+                # A reaper that crashed in between may have marked it without publishing its fate.
+                at, by = known.since or at, known.by
+            elif record is not None and record.generation > letter.generation:
+                pass  # a reaper crashed after its publish, and the replay has ended: only the mark is missing
+            elif record is not None and record.generation == letter.generation and record.state == "succeeded":
+                return True  # its executor crashed between letter and record, and another one ran the task
+            else:
+                again = (replay.exchange, replay.key, replay.message)
+                if not await self._accepted(self.bus.publish, *again, timeout=self._publish_s):
+                    return False
+                self._emit_replayed(letter, at)
+            held.fate = DeadLetterFate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
+        # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
+        await self._ask(self._coord.letters.mark, held.fate)
+        return await self._accepted(publish_fate, self.bus, held.fate, timeout=self._publish_s)
+
+    def _replay_of(self, letter: DeadLetter) -> Replay | None:
+        now = self._now()
+        due = now + timedelta(seconds=self._dlq.policy(letter.reason).replay_after_s)
+        try:
+            replay = replay_of(letter, not_before=due, now=now)
+        except FogError:  # it has no body any more
+            return None
+        # Bytes that are no task do not count their replays, so a policy would replay them for ever.
+        return replay if replay.is_task else None
+
+    def _emit_replayed(self, letter: DeadLetter, at: datetime) -> None:
+        self.ctx.emit(
+            DeadLetterReplayed(
+                at=at,
+                worker=self._worker,
+                task_id=letter.task_id or "",
+                name=letter.name or "",
+                reason=letter.reason,
+                generation=letter.generation + 1,
+                delay_s=self._dlq.policy(letter.reason).replay_after_s,
+            )
+        )
+
+    # -- results that waited for the store
+
+    def _take_result(self, delivery: Delivery) -> None:
+        self._results.append(delivery)
+        if len(self._results) == 1:  # with more in hand the step below is due already
+            self.put(self._record_results)
+
+    async def _record_results(self) -> bool:
+        """Record all results in hand together. Return false if some could not be recorded."""
+        taken, left = list(self._results), list[Delivery]()
+
+        async def record(delivery: Delivery) -> None:
+            if not await self._record_pending(delivery):
+                left.append(delivery)
+
+        async with anyio.create_task_group() as tasks:
+            for delivery in taken:
+                tasks.start_soon(record, delivery)
+        self._results[: len(taken)] = left
+        if self._results and not left:  # results that came meanwhile wait behind the letters that did
+            self.put(self._record_results)
+        return not left
+
+    async def _record_pending(self, delivery: Delivery) -> bool:
+        try:
+            result = decode(delivery.body, TaskResult, delivery.content_type)
+            recorded = await self._record(result)
+            if recorded is None:
+                return False
+            if recorded == "duplicate":
+                self._emit_duplicate(result)
+            elif delivery.type == UNTOLD:
+                announce(self.bus, result, delivery.reply_to)
+        except WireError:
+            if not await self._publish(DLX, unreadable(delivery, TaskResult, self._now(), self._worker)):
+                return False
+        except Exception as error:
+            if not await self._publish(DLX, unhandled(delivery, error, self._now(), self._worker)):
+                return False
+        await delivery.ack()
+        return True
+
+    def _emit_duplicate(self, result: TaskResult) -> None:
+        self.ctx.emit(
+            DuplicateResult(
+                at=self._now(),
+                worker=result.worker or self._worker,
+                task_id=result.task_id,
+                name=result.name,
+                lane_tier="",  # a result does not say which queue its task came from
+                priority="normal",
+                attempt=result.attempts,
+            )
+        )
+
+    # -- the store and the broker
+
+    async def _record(self, result: TaskResult) -> Recorded | None:
+        return await self._ask(self._coord.record, result, ttl_s=self._result_ttl_s)
+
+    async def _ask(self, call: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T | None:
+        """Call the store. Return None if it does not answer.
+
+        An unavailable store is asked only once a second: each question to one that hangs would delay all that waits
+        behind it by `COORD_TIMEOUT_S`.
+        """
+        if anyio.current_time() < self._ask_again_at:
+            return None
+        try:
+            with anyio.fail_after(COORD_TIMEOUT_S):
+                return await call(*args, **kwargs)
+        except (CoordUnavailable, TimeoutError):
+            self._ask_again_at = anyio.current_time() + LATER_S
+        except (CoordError, WireError):  # it refuses this question, or its answer cannot be read
+            pass
+        return None
+
+    async def _publish(self, exchange: str, letter: DeadLetter) -> bool:
+        return await self._accepted(publish_letter, self.bus, exchange, letter, timeout=self._publish_s)
+
+    async def _accepted(self, publish: Callable[P, Awaitable[None]], *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Publish something. Return false if the broker did not take it."""
+        if not self.bus.is_open:
+            return False  # a publish would wait for the link, which waits for this actor to end
+        try:
+            await publish(*args, **kwargs)
+        except BusError:
+            return False
+        return True
+
+
+class HistoryKeeper(Actor[None]):
+    """The actor that sets the limits of the history, and writes the reaper's records to it."""
+
+    def __init__(self, context: RoleContext, config: HistoryConfig, writer: HistoryWriter) -> None:
+        self._coord = context.coord
+        self._config = config
+        self._writer = writer
+        self._limit_at = 0.0
+
+    async def on_start(self) -> None:
+        self.ctx.send_after(0.0, None)
+
+    async def handle(self, message: None) -> None:
+        with anyio.move_on_after(COORD_TIMEOUT_S), suppress(CoordError):
+            if self.ctx.now() >= self._limit_at:
+                await self._coord.history.limit(self._config.keep_s, self._config.max_mb << 20)
+                self._limit_at = self.ctx.now() + LIMIT_EVERY_S
+            await self._writer.write()
+        self.ctx.send_after(LATER_S, None)
+
+    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        await self._writer.close()
+
+
+def tree(context: RoleContext) -> SupervisorSpec:
+    bus = context.make_bus("dlq-reaper")
+    mailbox = max(context.mailbox, 4 * PREFETCH)
+    config, writer = context.history, HistoryWriter(context.coord, f"{context.node}/dlq-reaper")
+    keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
+    reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer), mailbox=mailbox)
+    indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))
+    flows = ChildSpec(id="flows", factory=lambda: FlowRepairer(context, bus, config and writer))
+    return controlled(context, "dlq-reaper", bus, *keeper, reaper, indexer, flows)

@@ -1,0 +1,1 @@
+"""The `metrics-sink` role, and the reports that other roles send to it."""

@@ -1,0 +1,178 @@
+"""The reports of a process to `metrics.topic`: the load of its node, the tasks that its tiers hold, and its totals.
+
+A reporter has no link before it, and needs no broker to start: a report that cannot be sent is lost, and the next one
+says all of it again. While the broker is unavailable each report costs one try to connect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Any, Final
+
+import anyio
+import psutil
+from msgspec import Struct
+
+from fogactors.bus.base import Bus, Message
+from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
+from fogactors.errors import BusError, QueueMissing
+from fogactors.messages import NodeMetrics, TierLoad
+from fogactors.roles.base import RoleContext
+from fogactors.roles.metrics.loads import loads_of
+from fogactors.roles.metrics.reports import ALL_ROLES, REPORTING, MetricsConfig
+from fogactors.roles.metrics.totals import Totals
+from fogactors.store.clock import Clock
+from fogactors.tasks.executor.run_queue import Load
+from fogactors.wire.codec import encode
+from fogactors.wire.topology import DLQ, METRICS, RESULTS_PENDING
+
+FIRST_S: Final = 1.0
+"""Seconds from the start to the first report, at most: soon, but long enough to measure a load."""
+OPEN_S: Final = 3.0
+SEND_S: Final = 3.0
+LAST_S: Final = 1.0
+"""Seconds for the last report, when the process stops."""
+CLOSE_S: Final = 0.5
+"""With `LAST_S` less than the program's budget leaves after a whole drain."""
+
+
+class MetricsLost(Struct, frozen=True, kw_only=True):
+    """Reports cannot be sent, or can again (`away` is false)."""
+
+    at: datetime
+    node: str
+    away: bool
+    error: str = ""
+
+    level = "warning"
+
+
+class Reporter(Actor[Any]):
+    """The reporter of a process. `executors`: paths of its executors; `queues`: those whose depth it reports."""
+
+    def __init__(
+        self,
+        bus: Bus,
+        config: MetricsConfig,
+        clock: Clock,
+        totals: Totals,
+        node: str,
+        role: str,
+        executors: tuple[str, ...] = (),
+        queues: tuple[str, ...] = (),
+    ) -> None:
+        self._bus = bus
+        self._config = config
+        self._clock = clock
+        self._totals = totals
+        self._node = node
+        self._role = role
+        self._executors = executors
+        self._queues = queues
+        self._away = False
+        self._has_said_stopped = False
+        self._process = psutil.Process()
+
+    async def on_start(self) -> None:
+        self._unsubscribe = self.ctx.system.events.subscribe(self._totals.count)
+        self._last = self.ctx.now()
+        psutil.cpu_percent()  # of the time since the last call in this thread: the first says nothing
+
+    async def run(self) -> None:
+        interval_s = self._config.interval_s
+        due = self.ctx.now() + min(FIRST_S, interval_s)
+        while not self.ctx.stop_requested:
+            with anyio.move_on_after(due - self.ctx.now()):
+                await self.ctx.wait_stop()
+            with anyio.move_on_after(LAST_S if self.ctx.stop_requested else interval_s):
+                await self._send(await self._report())
+            due = max(due + interval_s, self.ctx.now())
+        if not self._has_said_stopped:  # the stop came while a report was sent
+            with anyio.move_on_after(LAST_S):
+                await self._send(await self._report())
+        raise StopRequested
+
+    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        self._unsubscribe()
+        with anyio.move_on_after(CLOSE_S, shield=True):
+            await self._bus.close()
+
+    async def _report(self) -> NodeMetrics:
+        memory, now = psutil.virtual_memory(), self.ctx.now()
+        process = self._totals.next()
+        process.resident_mb = self._process.memory_info().rss >> 20
+        process.stopped = self._has_said_stopped = self.ctx.stop_requested
+        report = NodeMetrics(
+            node=self._node,
+            role=self._role,
+            at=self._clock.now(),
+            clock_skew_s=round(self._clock.skew_s, 3),
+            window_s=round(now - self._last, 3),
+            cpu_percent=psutil.cpu_percent(),
+            memory_used_mb=(memory.total - memory.available) >> 20,
+            memory_total_mb=memory.total >> 20,
+            load1=round(psutil.getloadavg()[0], 2),
+            tiers=[_tier_load(load) for load in await loads_of(self.ctx.system, self._executors)],
+            process=process,
+        )
+        self._last = now
+        return report
+
+    async def _send(self, report: NodeMetrics) -> None:
+        try:
+            if not self._bus.is_open:
+                await self._bus.open(timeout=OPEN_S)
+            if report.process is not None:
+                report.process.queues = await self._depths()
+            # It expires, or a sink that comes back after an hour would take a process for alive that is gone.
+            message = Message(encode(report), type="node_metrics", persistent=False, expiration=self._config.silent_s)
+            key = f"metrics.node.{self._node}.{self._role}"
+            await self._bus.publish(METRICS, key, message, mandatory=False, timeout=SEND_S)
+            error = ""
+        except BusError as lost:
+            error = str(lost)
+        if bool(error) != self._away:
+            self._away = bool(error)
+            self.ctx.emit(MetricsLost(at=report.at, node=self._node, away=self._away, error=error))
+
+    async def _depths(self) -> dict[str, int]:
+        depths: dict[str, int] = {}
+        for queue in self._queues:
+            try:
+                depths[queue] = (await self._bus.inspect(queue)).ready
+            except QueueMissing:
+                continue  # the rest is reported all the same
+        return depths
+
+
+def _tier_load(load: Load) -> TierLoad:
+    return TierLoad(
+        tier=load.tier,
+        cpu=load.size.cpu,
+        memory_mb=int(load.size.memory_mb),
+        cpu_used=round(load.size.cpu - load.free.cpu, 3),
+        memory_used_mb=int(load.size.memory_mb - load.free.memory_mb),
+        running=load.running,
+        waiting=load.waiting,
+    )
+
+
+def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) -> tuple[SupervisorSpec, ...]:
+    """Return the trees of a process with these roles and executors of these tiers; empty: it reports nothing."""
+    # A heartbeat runs beside every role, so it does not count as another one.
+    names, config = [role for role in roles if role != "heartbeat"], context.metrics
+    if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
+        return ()
+    helped = (smaller.name for tier in tiers for smaller in context.tiers.smaller_than(tier))
+    totals = Totals(dict.fromkeys((*tiers, *helped)))
+    bus, clock = context.make_bus("metrics"), context.coord.clock
+    role = names[0] if len(names) == 1 else ALL_ROLES
+    # The reaper's user may inspect them; an executor's may not.
+    queues = (DLQ, RESULTS_PENDING) if "dlq-reaper" in names else ()
+    reporter = ChildSpec(
+        id="reporter",
+        factory=lambda: Reporter(bus, config, clock, totals, context.node, role, context.executors, queues),
+        shutdown_s=LAST_S + CLOSE_S,
+    )
+    return (SupervisorSpec(id="metrics", exceeded="pause", backoff=context.backoff, children=(reporter,)),)

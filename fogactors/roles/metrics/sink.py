@@ -1,0 +1,102 @@
+"""`metrics-sink`: takes the reports of all processes and serves them to Prometheus.
+
+It stores nothing: each process counts for itself, and after a restart the sink has all reports again within an
+interval. Run one of them: two would share the queue, and each would have half of the reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import anyio
+import anyio.to_thread
+from msgspec import Struct
+
+from fogactors.bus.base import Bus, Delivery
+from fogactors.bus.consuming import ConsumerActor
+from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
+from fogactors.messages import NodeMetrics
+from fogactors.roles.base import RoleContext, controlled
+from fogactors.roles.metrics.reports import MetricsServer, Reports
+from fogactors.wire.codec import decode
+from fogactors.wire.topology import DLQ, RESULTS_PENDING
+
+NAME: Final = "metrics-sink"
+METRICS_QUEUE: Final = "metrics.node"
+PREFETCH: Final = 100
+CLOSE_S: Final = 2.0
+
+
+class ReportRefused(Struct, frozen=True, kw_only=True):
+    """A report cannot be used, e.g. of a node with other tiers. `total`: how many so far; emitted at the 1st, 2nd, 4th,
+    8th ..."""
+
+    at: datetime
+    key: str
+    error: str
+    total: int
+
+    level = "warning"
+
+
+class MetricsEndpoint(Actor[Any]):
+    """The owner of the server. It needs no broker, so that `/metrics` is there while the broker is unavailable."""
+
+    def __init__(self, reports: Reports, serve: Callable[[Reports], MetricsServer]) -> None:
+        self._reports = reports
+        self._serve = serve
+
+    async def on_start(self) -> None:
+        self._server = self._serve(self._reports)
+
+    async def run(self) -> None:
+        await self.ctx.wait_stop()
+        raise StopRequested
+
+    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        with anyio.move_on_after(CLOSE_S, shield=True):
+            await anyio.to_thread.run_sync(self._server.close, abandon_on_cancel=True)
+
+
+class MetricsSink(ConsumerActor):
+    """The consumer of the reports."""
+
+    def __init__(self, bus: Bus, reports: Reports) -> None:
+        super().__init__(bus)
+        self._reports = reports
+
+    async def run(self) -> None:
+        await self.consume(METRICS_QUEUE, self.put, PREFETCH)
+        await super().run()
+
+    async def on_message(self, message: Delivery) -> None:
+        try:
+            report = decode(message.body, NodeMetrics, message.content_type)
+            if self._reports.take(report) == "refused":
+                self._refused(message, "its role, a tier, a queue or a histogram is not known here")
+        except Exception as error:  # these bytes are no report, or it cannot be compared with the one before
+            self._reports.refuse()
+            self._refused(message, str(error))
+        await message.ack()
+
+    def _refused(self, delivery: Delivery, error: str) -> None:
+        total = self._reports.counts["refused"]
+        if total & (total - 1) == 0:
+            self.ctx.emit(ReportRefused(at=datetime.now(UTC), key=delivery.routing_key, error=error, total=total))
+
+
+def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
+    """Return the trees of the sink; empty where no port is set, as in `fogactors up` on a laptop."""
+    config, serve = context.metrics, context.serve_metrics
+    if config is None or serve is None or config.port == 0:
+        return ()
+    reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s)
+    endpoint = ChildSpec(id="endpoint", factory=lambda: MetricsEndpoint(reports, serve))
+    bus = context.make_bus(NAME)
+    sink = ChildSpec(id="sink", factory=lambda: MetricsSink(bus, reports), mailbox=max(context.mailbox, 2 * PREFETCH))
+    return (
+        SupervisorSpec(id="metrics-endpoint", exceeded="pause", backoff=context.backoff, children=(endpoint,)),
+        controlled(context, NAME, bus, sink),
+    )

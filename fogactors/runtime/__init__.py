@@ -1,0 +1,1 @@
+"""Process startup: discovery, connections and the event loop."""

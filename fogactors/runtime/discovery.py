@@ -1,0 +1,360 @@
+"""Discovery of `fogactors up` by programs and commands that have no broker configured.
+
+A *link directory* contains symbolic links to instance files:
+
+    up.json             the instance that commands and new services use
+    services/<name>     the instance that a service has used
+    durable             the project's last instance that had a data directory
+
+Links outlive the instance. A client whose service has a link therefore waits or fails while the instance is stopped,
+and never falls back to an in-memory broker.
+
+Each link is written to two directories, because either one alone misses some clients. The project's `.fogactors` is
+found regardless of user and environment, as under cron or sudo. The user's state directory is found regardless of where
+the code is installed. `FOGACTORS_RUNTIME_DIR` replaces both.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import logging
+import os
+import stat
+import sys
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import anyio
+
+from fogactors.config.settings import Settings
+from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.journal import NAME as JOURNAL_FILE
+from fogactors.runtime.instance import (
+    INSTANCE_FILE,
+    Instance,
+    draft_of,
+    read_instance,
+    replace_durably,
+    running_instance,
+)
+
+PROJECT_LINKS: Final = ".fogactors"
+POLL_S: Final = 0.1
+
+_log: Final = logging.getLogger("fogactors.service")
+
+
+# -- finding an instance
+
+
+def find(service: str = "", origin: Path = Path()) -> Path | None:
+    """Return the link that a service must follow, or `None` if neither it nor its project has used `fogactors up`.
+
+    Args:
+        service: The name of the service, or an empty string for the project's instance.
+        origin: The directory of the module that defines the service.
+    """
+    # Code that is installed outside its project is matched through the main script and the working directory.
+    own, others = (
+        _project_directories(origin),
+        _project_directories(*map(Path, sys.path[:1]), Path()) if service else [],
+    )
+    links = [link for each in own for link in (*_service_links([each], service), each / INSTANCE_FILE)]
+    links += _service_links([*others, *_user_directories()], service)
+    links += [each / INSTANCE_FILE for each in others]
+    return next(filter(_exists, links), None) or _running_legacy_file()
+
+
+def find_for_command(service: str = "") -> Path | None:
+    """Return the link for a command or worker. Outside any project, use the user's running instance."""
+    return find(service) or next(filter(_is_running, (each / INSTANCE_FILE for each in _user_directories())), None)
+
+
+async def attach(link: Path, service: str, wait_s: float, origin: Path = Path()) -> Instance:
+    """Wait up to `wait_s` seconds for the linked instance, then `use` it."""
+    deadline = anyio.current_time() + wait_s
+    while running_instance(link) is None and anyio.current_time() < deadline:  # noqa: ASYNC110
+        await anyio.sleep(POLL_S)
+    return use(link, service, origin)
+
+
+def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
+    """Return the linked instance, and record that `service`, if not empty, uses it.
+
+    Raises:
+        BusUnavailable: The instance is not running.
+        ConfigError: The instance belongs to another user.
+    """
+    if (instance := running_instance(link)) is None:
+        raise BusUnavailable(_not_running(link, service))
+    if instance.project:  # Instances of earlier versions have no project and no links.
+        if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
+            _log.warning(
+                "using the `fogactors up` instance started in another directory: %s; "
+                "to use a different broker, run `fogactors up --data DIR` here or set FOGACTORS_URL",
+                instance.project,
+            )
+        _link_service(service, _target(link), instance)
+    return instance
+
+
+def remember(service: str, url: str) -> None:
+    """Record that a service uses a local instance through a configured URL, for its clients that lack the URL."""
+    with suppress(ConfigError):
+        link = find_for_command(service)
+        if link and (instance := running_instance(link)) and instance.project and instance.url == url:
+            _link_service(service, _target(link), instance)
+
+
+def _not_running(link: Path, service: str = "") -> str:
+    """Return the error message for a link whose instance is stopped."""
+    where = f" in {project}" if (project := _project_of(link)) else ""
+    subject, command = (f"service {service}", f"forget {service}") if service else ("this project", "forget")
+    return (
+        f"{subject} uses `fogactors up`, which is not running (data directory: {_target(link).parent}); "
+        f"start it{where}, or run `fogactors {command}` in the project to stop using it"
+    )
+
+
+def with_instance(settings: Settings, url: str) -> Settings:
+    """Return settings that use the instance at `url` as both broker and store."""
+    return replace(settings, bus=replace(settings.bus, url=url), coord=replace(settings.coord, url=url))
+
+
+# -- starting an instance
+
+
+def data_directory(services: Sequence[str] = ()) -> Path:
+    """Return the default data directory for the project in the working directory.
+
+    A project keeps the directory that it or its services last used, so that moving the code does not strand queued
+    tasks. Otherwise the user's first project gets `fogactors/up`, and each later project a separate directory.
+
+    Raises:
+        ConfigError: The user has no home directory.
+    """
+    project, *user = _link_directories(Path.cwd())
+    links = [*_service_links([project], *services), project / "durable"]
+    for link in _service_links(user, *services):
+        # A stopped instance that ran the service is its previous release. A running one belongs to another project.
+        if (last := read_instance(link)) and link.name in last.services and not _is_running(link):
+            links.append(link)
+    for link in filter(_is_own, links):
+        if _is_durable(link):
+            return _target(link).parent
+    base = _xdg("XDG_DATA_HOME", ".local/share")
+    if base is None:
+        raise ConfigError("the current user has no home directory")
+    first, separate = read_instance(base / "up" / INSTANCE_FILE), base / f"up-{_project_id()}"
+    is_taken = first is not None and first.project != str(Path.cwd())
+    return separate if is_taken or _exists(separate) else base / "up"
+
+
+def memory_directory() -> Path:
+    """Return the directory for the instance file of this project's `fogactors up --memory`."""
+    return next(iter(_user_directories()), Path.cwd() / PROJECT_LINKS) / f"memory-{_project_id()}"
+
+
+def register(path: Path, services: Sequence[str]) -> list[str]:
+    """Link the working directory and its services to a newly started instance. Running instances keep their links.
+
+    Args:
+        path: The instance file.
+        services: The services that the instance runs. If empty, it adopts all of the project's services.
+
+    Returns:
+        Warnings for the operator.
+    """
+    path, directories = _target(path), _link_directories(Path.cwd())
+    services = services or [link.name for link in _all_service_links(directories[0])]
+    before = {name: _target(link) for name in services or [""] if (link := find(name))}
+    warnings: list[str] = []
+    for directory in directories:
+        links = [*_service_links([directory], *services), directory / INSTANCE_FILE]
+        if directory == directories[0] and _is_durable(path):
+            links.append(directory / "durable")
+        try:
+            for link in links:
+                # A copy of a project must not keep its links to the original's instance.
+                is_copied = directory.name == PROJECT_LINKS and _project_of(link) != str(Path.cwd())
+                if is_copied or not _is_running(link):
+                    _write_link(directory, link, path)
+        except OSError as error:
+            warnings.append(f"cannot write to {directory} ({error.strerror}); set FOGACTORS_URL for clients")
+    for name, previous in before.items():
+        subject = f"service {name}" if name else "this project"
+        if (link := find(name)) and _target(link) != path:
+            warnings.append(f"clients of {subject} still use the instance in {previous.parent}")
+        elif previous != path and _is_durable(previous):
+            warnings.append(_moved(subject, previous))
+    return warnings
+
+
+def forget(service: str = "") -> list[Path]:
+    """Remove all links to the instance of a service, or of the current project. Return the removed links.
+
+    Raises:
+        ConfigError: The instance is running, or a link cannot be removed.
+    """
+    if (found := find(service)) is None:
+        return []
+    if running := running_instance(found):
+        raise ConfigError(f"`fogactors up` is still running as process {running.pid}; stop it first")
+    directories = {*_project_directories(Path()), *_link_directories(_target(Path(_project_of(found))))}
+    links = (link for each in directories for link in (each / INSTANCE_FILE, *_all_service_links(each)))
+    removed = sorted(link for link in links if link.is_symlink() and _target(link) == _target(found))
+    for link in removed:
+        try:
+            link.unlink()
+        except OSError as error:
+            raise ConfigError(f"cannot remove {link}: {error.strerror}") from error
+    return removed
+
+
+# -- earlier versions, which had one instance file per user
+
+
+def legacy_file() -> Path | None:
+    """Return the path of the legacy instance file, or `None` if this user owns no directory for it."""
+    with suppress(OSError, AttributeError):  # There may be no temporary directory, and Windows has no user IDs.
+        directory = next(iter(_override()), None) or _xdg("XDG_RUNTIME_DIR")
+        directory = directory or Path(tempfile.gettempdir(), f"fogactors-{os.geteuid()}")
+        return directory / INSTANCE_FILE if _is_own(directory) else None
+    return None
+
+
+def stopped_legacy_instance() -> Instance | None:
+    """Return the last instance of an earlier version, whose URL the first new instance takes over."""
+    path = legacy_file()
+    return read_instance(path) if path and not _project_of(path) and not _is_running(path) else None
+
+
+def _running_legacy_file() -> Path | None:
+    path = legacy_file()
+    return path if path and not _project_of(path) and _is_running(path) else None
+
+
+# -- link directories
+
+
+def _override() -> list[Path]:
+    directory = os.environ.get("FOGACTORS_RUNTIME_DIR")
+    return [Path(directory).absolute()] if directory else []
+
+
+def _link_directories(project: Path) -> list[Path]:
+    """Return the directories that receive an instance's links, starting with its project's."""
+    return _override() or [project / PROJECT_LINKS, *_user_directories()]
+
+
+def _user_directories() -> list[Path]:
+    return _override() or list(filter(None, [_xdg("XDG_STATE_HOME", ".local/state")]))
+
+
+def _project_directories(*starts: Path) -> list[Path]:
+    """Return the link directories at and above each starting point, nearest first."""
+    found: list[Path] = []
+    for start in starts:
+        with suppress(OSError):  # The working directory may be deleted or inaccessible.
+            start = start.resolve()
+            found += [each / PROJECT_LINKS for each in (start, *start.parents) if each == start or not _is_shared(each)]
+    return _override() or list(filter(_exists, dict.fromkeys(found)))
+
+
+def _is_shared(directory: Path) -> bool:
+    """Return whether a directory holds unrelated projects: the root, the home or a temporary directory."""
+    is_home = str(directory) == os.environ.get("HOME")
+    return is_home or directory == directory.parent or bool(directory.stat().st_mode & stat.S_ISVTX)
+
+
+def _xdg(variable: str, default: str | None = None) -> Path | None:
+    """Return our subdirectory of an XDG base directory. `default` is relative to the home directory."""
+    if (base := Path(os.environ.get(variable, ""))).is_absolute():
+        return base / "fogactors"
+    with suppress(RuntimeError):
+        return Path.home() / default / "fogactors" if default else None
+    return None
+
+
+def _project_id() -> str:
+    project = Path.cwd()
+    return f"{project.name[:40]}-{hashlib.sha256(bytes(project)).hexdigest()[:8]}"
+
+
+# -- links
+
+
+def _service_links(directories: Iterable[Path], *services: str) -> list[Path]:
+    return [directory / "services" / name for directory in directories for name in services if name]
+
+
+def _all_service_links(directory: Path) -> list[Path]:
+    with suppress(OSError):
+        return [link for link in (directory / "services").iterdir() if not link.name.startswith(".")]
+    return []
+
+
+def _link_service(service: str, path: Path, instance: Instance) -> None:
+    """Add the missing links from a service to an instance."""
+    directories = _link_directories(Path(instance.project))
+    links = _service_links(directories, service)
+    if (first := next(filter(_exists, links), None)) and (previous := _target(first)) != path and _is_durable(previous):
+        _log.warning("%s", _moved(f"service {service}", previous))
+    for link in links:
+        if not _exists(link):
+            with suppress(OSError):  # The instance reported an unwritable directory when it started.
+                _write_link(link.parent.parent, link, path)
+
+
+def _write_link(directory: Path, link: Path, target: Path) -> None:
+    """Point a link in a link directory at an instance file. Raises `OSError`."""
+    is_project = directory.name == PROJECT_LINKS
+    for each in (directory, link.parent):
+        with suppress(FileExistsError):
+            each.mkdir(parents=not is_project)
+            each.chmod(0o755)  # Other users must see the links, or their clients would run tasks in memory.
+        if is_project and (each.is_symlink() or not _is_own(each)):
+            raise PermissionError(errno.EPERM, "it is a symbolic link or belongs to another user")
+    if is_project:
+        with suppress(FileExistsError), (directory / ".gitignore").open("x") as file:
+            file.write("*\n")
+    draft = draft_of(link)
+    draft.symlink_to(target)
+    replace_durably(draft, link)
+
+
+def _moved(subject: str, previous: Path) -> str:
+    return f"{subject} previously used {previous.parent}; tasks queued there are not moved"
+
+
+def _project_of(link: Path) -> str:
+    last = read_instance(link)
+    return last.project if last else ""
+
+
+def _is_durable(link: Path) -> bool:
+    return _exists(_target(link).with_name(JOURNAL_FILE))
+
+
+def _is_running(link: Path) -> bool:
+    with suppress(ConfigError):
+        return running_instance(link) is not None
+    return False
+
+
+def _is_own(path: Path) -> bool:
+    return _exists(path) and path.lstat().st_uid == os.geteuid()
+
+
+def _exists(path: Path) -> bool:
+    """Return whether a path exists. A dangling link counts, because its data volume may not be mounted yet."""
+    return os.path.lexists(path)
+
+
+def _target(link: Path) -> Path:
+    return Path(os.path.realpath(link))

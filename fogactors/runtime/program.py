@@ -1,0 +1,348 @@
+"""Everything one process runs: the services it stands on, the registry of tasks, and a tree of roles."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+import anyio
+
+from fogactors.bus import Bus, QueueDepth
+from fogactors.config.check import overlong
+from fogactors.config.cluster import broker_definitions, cluster_config
+from fogactors.config.container import memory_limit_mb, task_memory_mb
+from fogactors.config.settings import Settings
+from fogactors.core import (
+    CANCEL_GRACE_S,
+    ActorSystem,
+    Backoff,
+    ChildSpec,
+    Events,
+    Intensity,
+    Ref,
+    RemoveChild,
+    StartChild,
+)
+from fogactors.errors import ActorError, ConfigError
+from fogactors.journal import Journal
+from fogactors.messages import Reason
+from fogactors.roles import CONSOLE, ROLES, ROOT, Health, HeartbeatConfig, RoleContext, up_tree
+from fogactors.roles.base import with_link
+from fogactors.roles.health import OK, store_watch
+from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.roles.tier_executor import EXECUTOR
+from fogactors.roles.tier_executor import tree as executor_tree
+from fogactors.runtime.connect import Embedded, Services, part_for, role_body
+from fogactors.store import Coord
+from fogactors.store.schedules import Definition
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.executor.budget import MemoryBudget
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.process.pool import ProcessPool
+from fogactors.tasks.registry import Registry, default_registry
+from fogactors.tasks.replay import DlqConfig, DlqPolicy
+from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.schedules.manage import ScheduleClient
+from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
+from fogactors.tasks.tiers import Tier, Tiers
+from fogactors.wire import Topology
+
+START_S: Final = 30.0
+"""Seconds for the start of one executor."""
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """A running program. `tiers`: those that it serves. `links`: URLs for the live display, by name."""
+
+    settings: Settings
+    system: ActorSystem
+    context: RoleContext
+    services: Services
+    tiers: tuple[str, ...]
+    links: dict[str, str] = field(default_factory=dict[str, str])
+    _draining: anyio.Lock = field(default_factory=anyio.Lock)
+    _drain_began: anyio.Event = field(default_factory=anyio.Event)
+
+    @classmethod
+    @asynccontextmanager
+    async def start(
+        cls,
+        settings: Settings,
+        roles: tuple[str, ...],
+        *,
+        tiers: tuple[str, ...] | None = None,
+        events: Events | None = None,
+        registry: Registry = default_registry,
+        urgent: Callable[[object], None] | None = None,
+        request_stop: Callable[[], None] = lambda: None,
+        stop: anyio.Event | None = None,
+        health: Health | None = None,
+        needs: tuple[str, ...] = (),
+        service: ServiceRoutes | None = None,
+        beside: tuple[str, ...] = (),
+        journal: Journal | None = None,
+        is_reached: bool = False,
+    ) -> AsyncGenerator[Program]:
+        """Import the task modules, reach the services, start the tree of these roles, and stop it on leaving.
+
+        Args:
+            tiers: Those that this process serves, by default all.
+            request_stop: Called by the command `drain`.
+            stop: Ends the wait for the broker.
+            health: What probes are told, if there are any.
+            needs: The access roles whose part of the topology must be there, by default these roles'.
+            service: Executors run its tasks, instead of the tiers'.
+            beside: The names of the services that `add` will be called for.
+            journal: Where a broker and a store in this process keep what they have.
+            is_reached: Whether other processes can use the broker in this one.
+
+        Raises:
+            ConfigError: Also for a task whose time limit is too long.
+            StartFailed, RestartIntensityExceeded: And what `Remote.open` raises.
+        """
+        if settings.bus.is_embedded and not is_reached:
+            # There is no other executor that could know a name, and no console that could read a history.
+            tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, keep_s=0.0)
+            settings = replace(settings, tasks=tasks, history=history)
+        registry.import_modules(() if service else settings.tasks.modules)
+        for finding in overlong(settings, registry):
+            raise ConfigError(finding.text)
+        if "tier-executor" in roles:
+            _check_budget(settings, tiers)
+        # The console starts without a broker: it is there to say that the broker is down.
+        needs_none = CONSOLE in roles or any(ROLES[role].runs_broker for role in roles)
+        wanted = None if needs_none else part_for(settings, needs or roles, tiers)
+        async with _services(settings, wanted, stop, journal) as services:
+            context = role_context(settings, services, registry, urgent, request_stop, health, service)
+            try:
+                async with ActorSystem(events=events) as system:
+                    served = tiers or context.tiers.names
+                    if health is not None and settings.probe.port:
+                        await system.start(store_watch(context.coord, health))
+                    await system.start(up_tree(context, roles, served, beside))
+                    program = cls(settings, system, context, services, served)
+                    context.health.program = OK
+                    yield program
+                    context.health.program = "stopping"
+                    await program.drain()
+            finally:
+                with anyio.move_on_after(1.0, shield=True):
+                    await context.coord.close()
+
+    async def add(self, service: ServiceRoutes, registry: Registry) -> None:
+        """Run the tasks of another service, too, by executors of its own.
+
+        Raises:
+            ConfigError: the time limit of one of its tasks is too long.
+        """
+        for finding in overlong(self.settings, registry):
+            raise ConfigError(finding.text)
+        configs = executor_configs(self.settings, self.context.coord, service)
+        context = replace(self.context, service=service.service, registry=registry, executor=configs)
+        for tier in self.tiers:
+            await self.system.ref(ROOT).ask(StartChild(executor_tree(context, tier)), timeout=START_S)
+
+    async def schedule(self, routes: ServiceRoutes, declared: Mapping[str, Definition]) -> None:
+        """Submit the runs of a service's schedules: the declared ones, and those that are added at run time."""
+        context, settings, name = self.context, self.settings, f"scheduler-{routes.service}"
+        bus = context.make_bus(name)
+        scheduler = Scheduler(
+            service=routes.service,
+            declared=declared,
+            coord=context.coord,
+            client=ScheduleClient(context.coord),
+            bus=bus,
+            submitter=Submitter(
+                bus,
+                context.coord,
+                context.tiers,
+                publish_timeout_s=settings.bus.publish_timeout_s,
+                max_time_limit_s=settings.bus.max_time_limit_s,
+                routes=routes,
+                history=settings.history.keep_s > 0,
+            ),
+            emit=self.system.events.emit,
+            time_limit_s=settings.tasks.time_limit_s,
+            result_ttl_s=settings.coord.result_ttl_s,
+            is_draining=self._drain_began.is_set,
+        )
+        tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=lambda: SchedulerActor(scheduler)))
+        await self.system.ref(ROOT).ask(StartChild(tree), timeout=START_S)
+
+    async def drain(self) -> None:
+        """Drain all executors at the same time. A supervisor stops its children one by one, so without this several
+        full executors in one process would need the sum of their drains."""
+
+        async def stop(supervisor: Ref[Any], timeout: float) -> None:
+            with suppress(ActorError):  # down already, or its supervisor is: then there is nothing to drain
+                # Forgotten as well: a link that fails while it or another tier drains must not bring it back.
+                await supervisor.ask(RemoveChild(EXECUTOR), timeout)
+
+        self._drain_began.set()
+        async with self._draining, anyio.create_task_group() as drains:
+            for path, supervisor in self.system.supervisors.items():
+                for child in supervisor.children:
+                    if isinstance(child.spec, ChildSpec) and child.spec.id == EXECUTOR:
+                        drains.start_soon(stop, self.system.ref(path), child.spec.shutdown_s + CANCEL_GRACE_S)
+
+    @asynccontextmanager
+    async def submitter(self) -> AsyncGenerator[Submitter]:
+        """A submitter on a connection of its own, with a link that brings it back."""
+        settings = self.settings.bus
+        bus = self.services.bus("submitter", max_body=settings.max_body_bytes)
+        link = await self.system.start(with_link(self.context, "submitter", bus))
+        coord = self.services.coord("submitter")
+        try:
+            async with Submitter(
+                bus,
+                coord,
+                self.context.tiers,
+                publish_timeout_s=settings.publish_timeout_s,
+                max_time_limit_s=settings.max_time_limit_s,
+                idempotency_ttl_s=self.settings.coord.idempotency_ttl_s,
+                result_ttl_s=self.settings.coord.result_ttl_s,
+                history=self.settings.history.keep_s > 0,
+            ) as submitter:
+                yield submitter
+        finally:
+            with anyio.CancelScope(shield=True):  # bounded by the link's own budget
+                await self.system.stop(link)
+                await coord.close()
+
+    async def depths(self) -> Mapping[str, QueueDepth]:
+        return await self.services.depths()
+
+
+def _services(
+    settings: Settings, wanted: Topology | None, stop: anyio.Event | None, journal: Journal | None
+) -> AbstractAsyncContextManager[Services]:
+    if settings.bus.is_embedded:
+        return Embedded.open(settings, journal)
+    from fogactors.runtime.remote import Remote  # here, for what its libraries cost
+
+    return Remote.open(settings, wanted, stop)
+
+
+def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
+    """So that a task may take what its tier promises. Raises `ConfigError`."""
+    budget_mb = settings.node.memory_mb
+    for tier in settings.tiers:
+        if 0 < budget_mb < tier.memory_mb and (served is None or tier.name in served):
+            raise ConfigError(
+                f"[node] memory_mb = {budget_mb} is less than [tiers.{tier.name}] memory_mb = {tier.memory_mb}, and "
+                f"this process serves that tier; raise it, or name other tiers with --tier"
+            )
+
+
+def tiers_of(settings: Settings) -> Tiers:
+    return Tiers(tuple(Tier(each.name, each.cpu, each.memory_mb, each.slots) for each in settings.tiers))
+
+
+def role_context(
+    settings: Settings,
+    services: Services,
+    registry: Registry = default_registry,
+    urgent: Callable[[object], None] | None = None,
+    request_stop: Callable[[], None] = lambda: None,
+    health: Health | None = None,
+    service: ServiceRoutes | None = None,
+) -> RoleContext:
+    """Return what roles are given, from the settings."""
+    tasks, supervision = settings.tasks, settings.supervision
+    coord = services.coord("roles")
+    memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
+
+    def make_bus(name: str) -> Bus:
+        return services.bus(name, max_body=role_body(settings))
+
+    def make_pool(size: int) -> ProcessPool:
+        return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_s)
+
+    def serve(reports: Reports) -> MetricsServer:
+        from fogactors.observe.metrics import serve_metrics  # only one role has a use for Prometheus' library
+
+        return serve_metrics(metrics.host, metrics.port, reports)
+
+    beat, metrics = settings.heartbeat, settings.metrics
+    return RoleContext(
+        node=settings.node.name,
+        service=service.service if service else "",
+        tiers=tiers_of(settings),
+        registry=registry,
+        coord=coord,
+        now=coord.clock.now,
+        make_bus=make_bus,
+        make_pool=make_pool,
+        executor=executor_configs(settings, coord, service),
+        heartbeat=HeartbeatConfig(
+            interval_s=beat.interval_s,
+            ttl_s=beat.ttl_s,
+            loop_blocked_s=beat.loop_blocked_s,
+            loop_dead_s=beat.loop_dead_s,
+        ),
+        dlq=_dlq_config(settings),
+        history=settings.history,
+        metrics=MetricsConfig(host=metrics.host, port=metrics.port, interval_s=metrics.interval_s),
+        serve_metrics=serve,
+        intensity=Intensity(supervision.intensity, supervision.period_s),
+        backoff=Backoff(first_s=supervision.backoff_first_s, max_s=supervision.backoff_max_s),
+        reconnect=Backoff(first_s=min(0.05, settings.bus.reconnect_max_s), max_s=settings.bus.reconnect_max_s),
+        mailbox=supervision.mailbox,
+        memory=MemoryBudget(memory_mb),
+        urgent=urgent or (lambda _: None),
+        health=health or Health(dead_s=beat.loop_dead_s),
+        request_stop=request_stop,
+        cluster=cluster_config(settings),
+        definitions=lambda queues: broker_definitions(settings, queues=queues),
+    )
+
+
+def executor_configs(
+    settings: Settings, coord: Coord, service: ServiceRoutes | None = None
+) -> Callable[[str], ExecutorConfig]:
+    """Return a function that makes the configuration of a tier's executor, for the tasks of a service or of none."""
+    executor, tasks = settings.executor, settings.tasks
+    memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
+
+    def make(tier: str) -> ExecutorConfig:
+        return ExecutorConfig(
+            node=settings.node.name,
+            tier=tier,
+            look_ahead=executor.look_ahead,
+            guarantee_every=executor.guarantee_every,
+            help_after_s=executor.help_after_s,
+            help_grace_s=executor.help_grace_s,
+            drain_s=executor.drain_s,
+            watchdog_s=executor.watchdog_s,
+            time_limit_s=tasks.time_limit_s,
+            memory_mb=memory_mb or math.inf,
+            unknown_for_s=tasks.unknown_for_s,
+            limit_lease_s=tasks.limit_lease_s,
+            step_ttl_s=settings.coord.step_ttl_s,
+            consumer_timeout_s=settings.bus.consumer_timeout_s,
+            result_ttl_s=settings.coord.result_ttl_s,
+            result_inline_bytes=settings.coord.result_inline_bytes,
+            publish_timeout_s=settings.bus.publish_timeout_s,
+            max_body_bytes=settings.bus.max_body_bytes,
+            now=coord.clock.now,
+            routes=service,
+            topology=service and service.topology,
+            feed=service is None and executor.feed == "each",
+            history=settings.history.keep_s > 0,
+        )
+
+    return make
+
+
+def _dlq_config(settings: Settings) -> DlqConfig:
+    policies: dict[Reason, DlqPolicy] = {
+        reason: DlqPolicy(
+            replay_after_s=policy.replay_after_s, max_replays=policy.max_replays, retention_s=policy.retention_s
+        )
+        for reason, policy in settings.dlq.by_reason().items()
+    }
+    return DlqConfig(retention_s=settings.dlq.retention_s, policies=policies)

@@ -1,0 +1,107 @@
+"""Run roles in supervised processes, as `fogactors demo --amqp` does with its executors."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+from contextlib import suppress
+from subprocess import DEVNULL
+from typing import Any, Final
+
+import anyio
+
+from fogactors.config.settings import Settings
+from fogactors.core import Actor, Backoff, ChildSpec, StopRequested, SupervisorSpec
+from fogactors.errors import FogError
+
+_PR_SET_PDEATHSIG: Final = 1
+
+
+class WorkerExited(FogError):
+    """A worker's process ended without a stop."""
+
+
+class CommandActor(Actor[Any]):
+    """Runs `fogactors <words>` as a process, and fails when it ends. A stop sends SIGTERM and waits for the drain."""
+
+    def __init__(self, words: tuple[str, ...], env: dict[str, str], shutdown_s: float) -> None:
+        self._words = words
+        self._env = env
+        self._shutdown_s = shutdown_s
+
+    async def run(self) -> None:
+        command = [sys.executable, "-m", "fogactors", *self._words, "--parent", str(os.getpid())]
+        # In a session of its own, so that Ctrl-C reaches only this process, which then stops its workers in order.
+        process = await anyio.open_process(
+            command, stdin=DEVNULL, stdout=None, stderr=None, env=self._env, start_new_session=True
+        )
+        try:
+            async with anyio.create_task_group() as tasks:
+
+                async def watch() -> None:
+                    await process.wait()
+                    tasks.cancel_scope.cancel()
+
+                tasks.start_soon(watch)
+                await self.ctx.wait_stop()
+                tasks.cancel_scope.cancel()
+            if process.returncode is None:
+                process.terminate()
+                with anyio.move_on_after(self._shutdown_s):
+                    await process.wait()
+        finally:
+            if process.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                with anyio.move_on_after(5.0, shield=True):
+                    await process.wait()
+        if self.ctx.stop_requested:
+            raise StopRequested
+        raise WorkerExited(f"`fogactors {' '.join(self._words)}` ended with {_how(process.returncode)}")
+
+
+def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
+    """Return a tree with an executor for each tier and a reaper, each in a process that is restarted when it ends."""
+    ours = {
+        "FOGACTORS_BUS__URL": settings.bus.url,
+        "FOGACTORS_COORD__URL": settings.coord.url,
+        "FOGACTORS_LOG__LEVEL": settings.log.level,
+        "FOGACTORS_PROBE__PORT": "0",  # several processes cannot share a port, and these are supervised
+    }
+    env = {**os.environ, **ours}
+    for name in ours:
+        env.pop(f"{name}_FILE", None)  # the settings have its value already
+    before = ("--config", config) if config else ()
+    imports = tuple(word for module in modules for word in ("--import", module))
+    roles = [("dlq-reaper", ("run", "dlq-reaper"))]
+    roles += [(tier.name, ("run", "tier-executor", "--tier", tier.name, *imports)) for tier in settings.tiers]
+    shutdown_s = settings.shutdown.budget_s + 2.0
+    return SupervisorSpec(
+        id="workers",
+        exceeded="pause",
+        backoff=Backoff(first_s=0.5, max_s=10.0),
+        children=tuple(
+            ChildSpec(
+                id=name,
+                factory=lambda words=words: CommandActor((*before, *words), env, settings.shutdown.budget_s),
+                shutdown_s=shutdown_s,
+            )
+            for name, words in roles
+        ),
+    )
+
+
+def stop_with(parent: int) -> None:
+    """Get SIGTERM when the parent process ends, also when it is killed. Works only on Linux."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM), 0, 0, 0)
+    if os.getppid() != parent:  # it ended before the call
+        raise WorkerExited(f"the process {parent} that started this one is gone")
+
+
+def _how(code: int | None) -> str:
+    if code is not None and code < 0:
+        return signal.Signals(-code).name
+    return f"exit code {code}"

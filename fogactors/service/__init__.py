@@ -1,0 +1,1 @@
+"""`Service`, the application API."""

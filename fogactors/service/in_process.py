@@ -1,0 +1,68 @@
+"""Safeguards for a service that runs on an in-memory broker in the submitting process."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from fogactors.bus import MemoryBroker
+from fogactors.errors import ConfigError
+from fogactors.messages import Task
+from fogactors.messaging.event import group_queue
+from fogactors.runtime.discovery import find
+from fogactors.store import Coord
+from fogactors.tasks.correlation import causation_id
+from fogactors.tasks.routes import ServiceRoutes
+from fogactors.wire.codec import decode
+from fogactors.wire.topology import delayed_s
+
+RECHECK_S: Final = 0.05
+"""The minimum interval between searches for `fogactors up`, which cost more than a submit."""
+
+_log: Final = logging.getLogger("fogactors.service")
+
+
+class Fallback:
+    """A service that runs in memory only because it has no other broker."""
+
+    def __init__(self, service: str, origin: Path) -> None:
+        self._service = service
+        self._origin = origin
+        self._next_check = 0.0
+
+    def check(self) -> None:
+        """Raise `ConfigError` if the service now uses `fogactors up`. Tasks that are running may still submit."""
+        if time.monotonic() < self._next_check or causation_id() is not None:
+            return
+        if find(self._service, self._origin):
+            raise ConfigError(
+                f"service {self._service} now uses `fogactors up`, but this process started earlier and runs it in "
+                "memory; restart this process"
+            )
+        self._next_check = time.monotonic() + RECHECK_S
+
+
+async def report_unfinished(
+    broker: MemoryBroker, store: Coord, routes: ServiceRoutes, subscriptions: Iterable[tuple[str, str]]
+) -> None:
+    """Log the queued and delayed work of a service that has stopped.
+
+    Args:
+        subscriptions: The group and pattern of each of its event handlers.
+    """
+    task_queues = {name for queue in routes.queues for name in (queue, routes.retry_routing_key(queue))}
+    patterns = {group_queue(group, pattern): pattern for group, pattern in subscriptions}
+    cancelled, counts = await store.cancelled(), Counter[str]()
+    for queue, key, message in broker.undelivered():
+        destination = key if delayed_s(queue) else queue
+        if destination in patterns:
+            counts[f"event {patterns[destination]}"] += 1
+        elif destination in task_queues and (task := decode(message.body, Task)).id not in cancelled:
+            counts[f"task {task.name}"] += 1
+    if counts:
+        work = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
+        _log.warning("service %s has unfinished work that is lost when this process exits: %s", routes.service, work)

@@ -1,0 +1,41 @@
+"""The coordination store: results, idempotency keys, the index of dead letters, notices, leases, groups, heartbeats."""
+
+from fogactors.store.clock import Clock
+from fogactors.store.dlq import LetterIndex, ParkedLetter
+from fogactors.store.memory import MemoryCoord, MemoryStore
+from fogactors.store.types import (
+    CANCEL_KEEP_S,
+    CLUSTER_MASTER,
+    CLUSTER_MEMBERS,
+    CLUSTER_STOPPING,
+    RESULT_TTL_S,
+    AttemptStart,
+    BeatWriter,
+    Claim,
+    Coord,
+    Lease,
+    Notices,
+    Recorded,
+    done_channel,
+)
+
+__all__ = [
+    "AttemptStart",
+    "Coord",
+    "Lease",
+    "Claim",
+    "Clock",
+    "Notices",
+    "BeatWriter",
+    "Recorded",
+    "LetterIndex",
+    "ParkedLetter",
+    "CANCEL_KEEP_S",
+    "CLUSTER_MASTER",
+    "CLUSTER_MEMBERS",
+    "CLUSTER_STOPPING",
+    "RESULT_TTL_S",
+    "done_channel",
+    "MemoryCoord",
+    "MemoryStore",
+]

@@ -1,0 +1,156 @@
+"""A circuit breaker around the store, for an executor that must not wait for it.
+
+Each call has a deadline. While the store is unavailable, only one call a second is let through.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Final, TypeVar
+from uuid import uuid4
+
+import anyio
+
+from fogactors.errors import CoordError, WireError
+from fogactors.messages import Task, TaskResult
+from fogactors.store.clock import Clock
+from fogactors.store.types import AttemptStart, Coord, Recorded
+from fogactors.tasks.events import ResultUnrecorded
+
+COORD_TIMEOUT_S: Final = 1.0
+"""The deadline of one call."""
+ASK_AGAIN_S: Final = 1.0
+"""The time between two calls to an unavailable store. All calls in between fail at once: with a store that hangs, every
+task would otherwise keep its slot for `COORD_TIMEOUT_S`."""
+
+_PROBE: Final = AttemptStart("", 0, 0, "", 0)
+"""A start of no task. Writing it shows that results can be written."""
+
+T = TypeVar("T")
+
+
+class Store:
+    """The store, as one executor uses it.
+
+    It emits a `ResultUnrecorded` when the store becomes unavailable, and another one when it has recovered.
+
+    Attributes:
+        unrecorded: results that were published to `results.pending` instead. The `Settler` counts them.
+    """
+
+    def __init__(
+        self,
+        coord: Coord,
+        *,
+        worker: str,
+        emit: Callable[[object], None],
+        now: Callable[[], datetime],
+        result_ttl_s: float,
+    ) -> None:
+        self._coord = coord
+        self._worker = worker
+        self._emit = emit
+        self._now = now
+        self._result_ttl_s = result_ttl_s
+        self._unavailable = False
+        self._ask_again_at = 0.0
+        self.unrecorded = 0
+
+    @property
+    def clock(self) -> Clock:
+        """The store's clock."""
+        return self._coord.clock
+
+    @property
+    def is_unavailable(self) -> bool:
+        """Whether the last call failed."""
+        return self._unavailable
+
+    async def read(self, question: Callable[[], Awaitable[T]]) -> T | None:
+        """Make a call that only reads. Return `None` if the store does not answer."""
+        return await self._ask(question, reads=True)
+
+    async def read_clock(self) -> None:
+        """Read the store's clock. If it does not answer, the next heartbeat reads it."""
+        await self._ask(self._coord.read_clock, reads=True)
+
+    async def record(self, result: TaskResult) -> Recorded | None:
+        """Store a result. Return `None` if the store is unavailable."""
+        return await self._ask(lambda: self._coord.record(result, ttl_s=self._result_ttl_s))
+
+    async def record_new(self, results: Sequence[TaskResult]) -> list[int]:
+        """Store several results at once, as `Coord.record_new` does. Return the positions of those not stored."""
+        others = await self._ask(lambda: self._coord.record_new(results, ttl_s=self._result_ttl_s))
+        return list(range(len(results))) if others is None else others
+
+    async def result(self, task: Task) -> TaskResult | None:
+        """Return the result of this generation of a task, or of a newer one.
+
+        Return `None` if there is none, or if the store does not answer. Then the task may run twice, but it has one
+        result.
+        """
+        result = await self._ask(lambda: self._coord.result(task.id), reads=True)
+        return result if result is not None and result.generation >= task.generation else None
+
+    def start_of(self, task: Task) -> AttemptStart:
+        """Return the start of a task that has just been delivered.
+
+        Its `not_before` distinguishes two publishes of the same retry: each has its own, and republishing keeps it.
+        """
+        mark = task.not_before.isoformat() if task.not_before is not None else ""
+        return AttemptStart(
+            task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{uuid4().hex[:12]}"
+        )
+
+    async def begin(self, start: AttemptStart, limit_s: float) -> int | None:
+        """Count the start of an attempt that takes at most `limit_s` seconds, as `Coord.begin` does.
+
+        Return `None` if the store does not answer; the attempt may run then.
+        """
+        return await self._ask(lambda: self._coord.begin(start, ttl_s=self._result_ttl_s + limit_s))
+
+    async def release_start(self, start: AttemptStart) -> None:
+        """Release a start, so that it does not count as a crash.
+
+        This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
+        """
+        with anyio.move_on_after(COORD_TIMEOUT_S), suppress(CoordError):
+            await self._coord.release_start(start)
+
+    async def check_recovery(self) -> None:
+        """Ask an unavailable store whether it has recovered, so that this is noticed without any task."""
+        if self._unavailable:
+            await self._ask(lambda: self._coord.begin(_PROBE, ttl_s=1.0))
+
+    async def _ask(self, question: Callable[[], Awaitable[T]], *, reads: bool = False) -> T | None:
+        if self._unavailable:
+            now = anyio.current_time()
+            if reads or now < self._ask_again_at:  # reads do not show that the store accepts writes
+                return None
+            # Later calls fail at once while this one waits for its answer.
+            self._ask_again_at = now + COORD_TIMEOUT_S + ASK_AGAIN_S
+        answer: T | None = None
+        error = f"silent for {COORD_TIMEOUT_S:g} s"
+        # Not fail_after, which costs twice as much.
+        with anyio.move_on_after(COORD_TIMEOUT_S):
+            try:
+                answer, error = await question(), ""
+            except WireError:  # the store did answer, but the answer cannot be read
+                error = ""
+            except CoordError as unavailable:  # or refused: a missing permission must not fail the tasks
+                error = str(unavailable) or type(unavailable).__name__
+        if error or not reads:  # a full store still answers reads
+            self._report(error)
+        return answer
+
+    def _report(self, error: str) -> None:
+        if error:
+            self._ask_again_at = anyio.current_time() + ASK_AGAIN_S
+        if bool(error) != self._unavailable:
+            self._unavailable = bool(error)
+            at, count = self._now(), self.unrecorded
+            self._emit(
+                ResultUnrecorded(at=at, worker=self._worker, away=self._unavailable, unrecorded=count, error=error)
+            )

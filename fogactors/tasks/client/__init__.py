@@ -1,0 +1,1 @@
+"""The client side of tasks: submission, results, status and cancellation."""

@@ -1,0 +1,114 @@
+"""The protocol between a worker process and its parent: a length (4 bytes, big endian), then MessagePack.
+
+This is a separate module because the child runs as `__main__`, where a struct would be defined twice.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from fogactors.messages import ErrorInfo
+from fogactors.tasks.context import About
+from fogactors.tasks.logs import LogStyle
+
+HEADER: Final = struct.Struct("!I")
+MAX_FRAME: Final = 64 * 1024 * 1024
+"""Bytes. Far above the size of a message: the limit only keeps a huge result from filling the parent's memory."""
+
+
+def is_worker_process() -> bool:
+    """Return whether this process is a worker process of an executor."""
+    spec = getattr(sys.modules["__main__"], "__spec__", None)
+    return spec is not None and spec.name == "fogactors.tasks.process.child"
+
+
+class Setup(Struct, frozen=True, array_like=True, tag="setup"):
+    """The first command to a child.
+
+    Attributes:
+        path: the parent's `sys.path`, so that the child can import the same modules.
+        pythonpath: the original `PYTHONPATH`, for programs that tasks start.
+        log: the style of the parent's log; `None`: the program has configured logging itself.
+    """
+
+    path: list[str]
+    pythonpath: str | None
+    log: LogStyle | None = None
+
+
+class Load(Struct, frozen=True, array_like=True, tag="load"):
+    """The command to import a module. It is separate from `Run`, so that a slow import does not use up a time limit."""
+
+    module: str
+
+
+class Run(Struct, frozen=True, array_like=True, tag="run"):
+    """The command to run a task. `args`: JSON, as in `Task.args`. `traceparent`: that of the attempt."""
+
+    module: str
+    name: str
+    args: bytes
+    about: About = About()
+    traceparent: str | None = None
+
+
+class Ready(Struct, frozen=True, array_like=True, tag="ready"):
+    """The answer to a successful `Setup` or `Load`."""
+
+
+class Done(Struct, frozen=True, array_like=True, tag="done"):
+    """The answer of a task that returned. `value` is JSON; `note` says why there is none, as in `TaskResult`."""
+
+    value: bytes = b"null"
+    note: str | None = None
+
+
+class Skipped(Struct, frozen=True, array_like=True, tag="skipped"):
+    """The answer of a task that raised `Skip`."""
+
+    reason: str
+
+
+class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
+    """The reply when the arguments do not match the child's code, which may be newer than its parent's."""
+
+    why: str
+
+
+class Failed(Struct, frozen=True, array_like=True, tag="failed"):
+    """The answer of a task that failed.
+
+    Attributes:
+        error: the exception, as data.
+        retryable: whether the retry policy covers it. Only the child has the class of the exception.
+        retry_after_s: the delay that a `Retry` asked for.
+    """
+
+    error: ErrorInfo
+    retryable: bool
+    retry_after_s: float | None = None
+
+
+Command = Setup | Load | Run
+Outcome = Done | Skipped | Mismatched | Failed
+Answer = Ready | Outcome
+
+_encoder: Final = msgspec.msgpack.Encoder()
+decode_command: Final = msgspec.msgpack.Decoder(Command).decode
+decode_answer: Final = msgspec.msgpack.Decoder(Answer).decode
+
+
+def encode(frame: Command | Answer) -> bytes:
+    """Return a frame with its length. Raises `ValueError` if it is larger than `MAX_FRAME`."""
+    buffer = bytearray(HEADER.size)
+    _encoder.encode_into(frame, buffer, HEADER.size)
+    size = len(buffer) - HEADER.size
+    if size > MAX_FRAME:
+        raise ValueError(f"{size} bytes are more than the {MAX_FRAME} that fit between two processes")
+    HEADER.pack_into(buffer, 0, size)
+    return bytes(buffer)

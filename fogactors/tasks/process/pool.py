@@ -1,0 +1,311 @@
+"""Worker processes for tasks that must be killable: at a time limit, at a memory limit, or when they are cancelled.
+
+The children run many tasks each. They are spawned, not forked: a fork of a process with threads inherits locks that are
+never released. There is no background task: each child runs one job at a time, and the caller that waits for its answer
+also handles a crash, a limit or a cancellation.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from math import inf
+from subprocess import PIPE
+from typing import TYPE_CHECKING, Final, cast
+
+import anyio
+from anyio import BrokenResourceError, CancelScope, ClosedResourceError, IncompleteRead
+from anyio.streams.buffered import BufferedByteReceiveStream
+
+from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.tasks.context import About
+from fogactors.tasks.logs import log_style
+from fogactors.tasks.process.frames import (
+    HEADER,
+    Answer,
+    Command,
+    Failed,
+    Load,
+    Outcome,
+    Run,
+    Setup,
+    decode_answer,
+    encode,
+    is_worker_process,
+)
+from fogactors.tasks.process.memory import Family, MemoryWatch
+from fogactors.tasks.tracing import traceparent
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from types import TracebackType
+    from typing import Self
+
+    from anyio.abc import ByteReceiveStream, ByteSendStream, Process
+
+
+_GRACE_S: Final = 2.0
+"""How long an idle child may take to end by itself, for the `atexit` functions of its modules."""
+_REAP_S: Final = 5.0
+"""How long to wait for a killed process. Only a process that hangs in the kernel takes more than a moment."""
+
+
+class _Child:
+    """A worker process and the pipes to it."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.family = Family(process.pid)
+        self.loaded: set[str] = set()
+        self.jobs = 0
+        self.fresh_mb = 0.0
+        """MiB that the process uses after its start and its imports."""
+        self._stdin = cast("ByteSendStream", process.stdin)
+        self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
+
+    async def ask(self, command: Command, watch: MemoryWatch | None = None) -> Answer:
+        """Send a command and return the answer. Raises `ChildCrashed`, and `MemoryLimitExceeded` with a watch."""
+        frame = encode(command)
+        try:
+            await self._stdin.send(frame)
+            header = await self._header(watch)
+            (size,) = cast("tuple[int]", HEADER.unpack(header))
+            return decode_answer(await self._stdout.receive_exactly(size))
+        except (BrokenResourceError, ClosedResourceError, IncompleteRead, OSError) as error:
+            # The pipe closes before the process has an exit code for the error message.
+            with anyio.move_on_after(_GRACE_S, shield=True):
+                await self.process.wait()
+            raise ChildCrashed(f"the worker process {self.process.pid} {self._end()}") from error
+
+    async def _header(self, watch: MemoryWatch | None) -> bytes:
+        while watch is not None:
+            # If the wait is cancelled, the bytes received so far stay in the stream's buffer.
+            with anyio.move_on_after(watch.pause_s):
+                return await self._stdout.receive_exactly(HEADER.size)
+            await watch.look()
+        return await self._stdout.receive_exactly(HEADER.size)
+
+    def measure(self) -> float:
+        """Return the MiB that the process and its descendants use."""
+        self.family.search()
+        return self.family.resident_mb()
+
+    def is_littered(self, memory_mb: float) -> bool:
+        """Return whether earlier tasks still use more than half of what a fresh process would leave to the next task.
+
+        `memory_mb`: the limit of the next task.
+        """
+        room_mb = memory_mb - self.fresh_mb
+        return 0 < room_mb < 2 * (self.family.resident_mb() - self.fresh_mb)
+
+    def _end(self) -> str:
+        code = self.process.returncode
+        if code is None:
+            return "closed its pipe"
+        if code >= 0:
+            return f"ended with exit code {code}"
+        if code == -signal.SIGKILL:
+            return "was ended by SIGKILL, as the kernel does when the memory of the machine or the container runs out"
+        try:
+            return f"was ended by {signal.Signals(-code).name}"
+        except ValueError:
+            return f"was ended by signal {-code}"
+
+    def kill(self) -> None:
+        """Kill the process group, so that programs that the task has started end, too."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    async def end_input(self) -> None:
+        """Ask the process to end, and wait for a moment."""
+        await self._stdin.aclose()
+        with anyio.move_on_after(_GRACE_S):
+            await self.process.wait()
+
+
+class ProcessPool:
+    """A pool of worker processes, each running one task at a time. An async context manager.
+
+    A program that a task starts is killed with its worker process, unless it opens a session of its own. If the parent
+    is killed with SIGKILL, only the worker processes end, because the signal for that is not inherited. Standard output
+    and error of a task go to the parent's standard error.
+
+    Args:
+        size: the largest number of processes.
+        recycle_after: tasks after which a process is replaced, in case its libraries leak memory.
+        start_s: seconds that a process may take to start, and again to import a task's module.
+        env: additional environment variables. The children inherit the others except `FOGACTORS_*`, which may hold
+            passwords.
+    """
+
+    def __init__(
+        self, size: int, *, recycle_after: int = 200, start_s: float = 20.0, env: Mapping[str, str] | None = None
+    ) -> None:
+        self._size = size
+        self._recycle_after = recycle_after
+        self._start_s = start_s
+        self._env = dict(env or {})
+        self._slots = anyio.Semaphore(size, fast_acquire=True)
+        self._children: set[_Child] = set()
+        # A stack: the child that worked last has warm caches, and the others can stay swapped out.
+        self._idle: list[_Child] = []
+        self._closed = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def pids(self) -> tuple[int, ...]:
+        """Return the ids of all processes, sorted. Each leads a process group with the same id."""
+        return tuple(sorted(child.process.pid for child in self._children))
+
+    async def prestart(self, n: int) -> None:
+        """Start `n` processes, so that the first tasks need not wait for them. Raises `StartFailed`."""
+        while len(self._children) < min(n, self._size):
+            async with self._slots:
+                self._idle.append(await self._start())
+
+    async def run(
+        self,
+        module: str,
+        name: str,
+        args: bytes,
+        *,
+        timeout: float | None,
+        memory_mb: float | None = None,
+        about: About = About(),
+    ) -> Outcome:
+        """Run a task in a process, after a wait for a free one if needed.
+
+        An exception of the task is returned as `Failed`. If the caller is cancelled, the process group is killed.
+
+        Args:
+            module: the module that defines the task.
+            name: the task's name.
+            args: its arguments, as JSON.
+            timeout: seconds for the task itself, without the wait, the start and the import of its module.
+            memory_mb: MiB for the process and everything that it starts. The interpreter and the imports count, which
+                is 30 MiB or more.
+            about: the data of the attempt.
+
+        Raises:
+            TimeLimitExceeded, MemoryLimitExceeded: the task exceeded a limit, and was killed.
+            ChildCrashed: the process ended.
+            StartFailed: no process could be started; the task has not run.
+            TaskError: the pool is closed.
+        """
+        async with self._slots:
+            child = await self._lease(memory_mb)
+            try:
+                outcome = await self._job(child, Run(module, name, args, about, traceparent()), timeout, memory_mb)
+            except BaseException:
+                await self._destroy(child)
+                raise
+            child.jobs += 1
+            if self._closed or child.jobs >= self._recycle_after:
+                await self._retire(child)
+            else:
+                self._idle.append(child)
+            return outcome
+
+    async def close(self) -> None:
+        """End all processes. Running tasks have a moment to finish, then they are killed. Idempotent."""
+        self._closed = True
+        async with anyio.create_task_group() as group:
+            for child in tuple(self._children):
+                group.start_soon(self._retire, child)
+
+    # -- the life of a child
+
+    async def _lease(self, memory_mb: float | None) -> _Child:
+        while self._idle:
+            child = self._idle.pop()
+            if self._closed or not child.family.is_alive():
+                await self._destroy(child)  # it was killed while it was idle, perhaps by the kernel for its memory
+            elif memory_mb is not None and child.is_littered(memory_mb):
+                await self._retire(child)
+            else:
+                return child
+        return await self._start()
+
+    async def _start(self) -> _Child:
+        if is_worker_process():  # a script that starts tasks when it is imported would start processes without end
+            raise StartFailed("a worker process starts no others; start the work under `if __name__ == '__main__'`")
+        path = _import_path()
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
+        env = {**inherited, **self._env}
+        pythonpath = env.get("PYTHONPATH")
+        env["PYTHONPATH"] = os.pathsep.join(path)
+        command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child", str(os.getpid())]
+        try:
+            # Shielded: a cancelled start would leave a process that is never ended.
+            with anyio.fail_after(self._start_s, shield=True):
+                process = await anyio.open_process(
+                    command, stdin=PIPE, stdout=PIPE, stderr=None, env=env, start_new_session=True
+                )
+        except (OSError, TimeoutError) as error:
+            raise StartFailed(f"a worker process could not be started: {error}") from error
+        child = _Child(process)
+        self._children.add(child)
+        try:
+            with anyio.fail_after(self._start_s):
+                await child.ask(Setup(path, pythonpath, log_style()))
+            child.fresh_mb = child.measure()
+            if self._closed:
+                raise TaskError("the process pool is closed")
+        except TimeoutError as error:
+            await self._destroy(child)
+            raise StartFailed(f"a worker process was not up within {self._start_s:g} s") from error
+        except ChildCrashed as error:
+            await self._destroy(child)
+            raise StartFailed(f"{error} before it was up; see its standard error") from error
+        except BaseException:
+            await self._destroy(child)
+            raise
+        return child
+
+    async def _job(self, child: _Child, job: Run, timeout: float | None, memory_mb: float | None) -> Outcome:
+        if job.module not in child.loaded:
+            before_mb = child.measure()
+            with anyio.move_on_after(self._start_s) as loading:
+                answer = await child.ask(Load(job.module), _watch(child, job, memory_mb))
+                if isinstance(answer, Failed):
+                    return answer
+                child.loaded.add(job.module)
+                child.fresh_mb += child.measure() - before_mb
+            if loading.cancelled_caught:
+                raise TimeLimitExceeded(f"importing {job.module} took longer than {self._start_s:g} s")
+        with anyio.move_on_after(inf if timeout is None else timeout):
+            return cast("Outcome", await child.ask(job, _watch(child, job, memory_mb)))
+        raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
+
+    async def _retire(self, child: _Child) -> None:
+        with CancelScope(shield=True):  # bounded by _GRACE_S and _REAP_S
+            await child.end_input()
+            await self._destroy(child)
+
+    async def _destroy(self, child: _Child) -> None:
+        child.kill()
+        try:
+            with anyio.move_on_after(_REAP_S, shield=True):
+                await child.process.wait()
+            if child.process.returncode is not None:  # otherwise `aclose` would wait without a limit
+                with CancelScope(shield=True):
+                    await child.process.aclose()
+        finally:
+            self._children.discard(child)
+
+
+def _watch(child: _Child, job: Run, memory_mb: float | None) -> MemoryWatch | None:
+    return None if memory_mb is None else MemoryWatch(child.family, job.name, memory_mb)
+
+
+def _import_path() -> list[str]:
+    # An empty entry means the current directory, which may change later.
+    return [os.path.abspath(entry) for entry in sys.path]  # noqa: PTH100  Path.absolute leaves ".." in

@@ -1,0 +1,162 @@
+"""The console's guard: logins, sessions, and the checks that every request passes before it reaches a page.
+
+A forged request is recognized by the browser's own headers, `Sec-Fetch-Site` and `Origin`, as in Go's
+`http.CrossOriginProtection`. Unlike there, a request with neither is refused.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+import time
+import zlib
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import quote, urlencode, urlsplit
+
+from starlette.datastructures import MutableHeaders
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from fogactors.config.settings import Settings
+
+SESSION_S: Final = 12 * 3600
+MOST_SESSIONS: Final = 1000
+FAILURES_A_MINUTE: Final = 10
+"""Failed logins from one address, after which it must wait."""
+UNGUESSABLE_LENGTH: Final = 24
+"""Correct secrets at least this long bypass the rate limit, so clients at the same address cannot lock a user out."""
+
+HEADERS: Final = {
+    "content-security-policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "same-origin",
+    "cross-origin-resource-policy": "same-origin",
+    "cache-control": "no-store",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """Somebody who has signed in."""
+
+    name: str
+    may_act: bool
+
+
+class Access:
+    """The logins of the settings, and their sessions. Sessions are in memory, so a restart ends them.
+
+    Attributes:
+        prefix: the path under which a proxy serves the console, such as `/fog`; empty without one.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._config = settings.console
+        self._public = urlsplit(self._config.url)
+        self.prefix = self._public.path.rstrip("/")
+        logins = {it.name: (it.password, User(it.name, it.role == "operator")) for it in settings.console_users}
+        logins[""] = (self._config.token, User("token", may_act=True))
+        self._logins = {name: login for name, login in logins.items() if login[0]}
+        self._sessions: dict[str, tuple[float, User]] = {}
+        self._failures: deque[tuple[str, float]] = deque(maxlen=10_000)
+
+    @property
+    def has_logins(self) -> bool:
+        """Return whether anybody can sign in."""
+        return bool(self._logins)
+
+    def user(self, request: Request) -> User | None:
+        """Return the user of a request's session."""
+        until, user = self._sessions.get(request.cookies.get(_cookie_name(request), ""), (0.0, None))
+        return user if time.time() < until else None
+
+    def sign_in(self, request: Request, response: Response, name: str, password: str) -> None:
+        """Begin a session, and set its cookie. The token has an empty name. Raises `HTTPException`."""
+        address, now = request.client.host if request.client else "", time.time()
+        expected, user = self._logins.get(name, ("", None))
+        is_correct = hmac.compare_digest(password.encode(), expected.encode())
+        failures = sum(each == address and 0 <= now - at < 60 for each, at in self._failures)
+        if failures >= FAILURES_A_MINUTE and not (is_correct and len(expected) >= UNGUESSABLE_LENGTH):
+            raise HTTPException(429, "too many failed logins; try again in a minute")
+        if not is_correct or user is None:
+            self._failures.append((address, now))
+            raise HTTPException(403, "the name or the password is wrong; for a token leave the name empty")
+        session = secrets.token_urlsafe(32)
+        self._sessions[session] = (now + SESSION_S, user)
+        if len(self._sessions) > MOST_SESSIONS:
+            del self._sessions[next(iter(self._sessions))]
+        is_secure = "https" in (self._public.scheme, request.scope["scheme"])
+        response.set_cookie(
+            _cookie_name(request), session, SESSION_S, path=self.prefix or "/", secure=is_secure, httponly=True
+        )
+
+    def sign_out(self, request: Request) -> None:
+        """End a request's session."""
+        self._sessions.pop(request.cookies.get(_cookie_name(request), ""), None)
+
+    def guard(self, app: ASGIApp) -> ASGIApp:
+        """Return an application that passes only permitted requests on, and adds `HEADERS` to every response."""
+
+        async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+            request = Request(scope)
+            user = self.user(request)
+            if user:
+                request.state.on_login()  # This lifts the listener's limits from the connection.
+
+            async def send_with_headers(message: Message) -> None:
+                if message["type"] == "http.response.start":
+                    MutableHeaders(scope=message).update(HEADERS if user else {**HEADERS, "connection": "close"})
+                await send(message)
+
+            if f"{scope['path']}/".startswith(f"{self.prefix}/"):  # a proxy may pass the prefix on, or not
+                scope["path"] = scope["path"].removeprefix(self.prefix) or "/"
+            await (self._refusal(request, user) or app)(scope, receive, send_with_headers)
+
+        return guarded
+
+    def _refusal(self, request: Request, user: User | None) -> Response | None:
+        path = request.scope["path"]
+        if request.method not in ("GET", "HEAD"):
+            if not self._is_same_origin(request):
+                return PlainTextResponse("the request comes from another site; behind a proxy set [console] url", 403)
+            if path not in ("/login", "/logout") and not (user and user.may_act):
+                return PlainTextResponse("only an operator may do this; go back and sign in", 403)
+        elif "token" in request.query_params:
+            return self._sign_in_by_link(request)
+        elif not (user or path == "/login" or path.startswith("/static/")):
+            return RedirectResponse(f"{self.prefix}/login?{urlencode({'next': place_of(request)})}", 303)
+        return None
+
+    def _sign_in_by_link(self, request: Request) -> Response:
+        """Exchange the token for a cookie. The redirect removes even an invalid token from the address bar."""
+        response = RedirectResponse(f"{self.prefix}/", 303)
+        # Images or scripts on another site must not use up the operator's login attempts.
+        if request.headers.get("sec-fetch-dest", "document") == "document":
+            with suppress(HTTPException):  # The redirect then leads to the login page.
+                self.sign_in(request, response, "", request.query_params["token"])
+        return response
+
+    def _is_same_origin(self, request: Request) -> bool:
+        if site := request.headers.get("sec-fetch-site"):
+            return site == "same-origin"
+        own = f"{request.scope['scheme']}://{request.headers.get('host')}"
+        public = f"{self._public.scheme}://{self._public.netloc}" if self._public.netloc else own
+        return request.headers.get("origin") in (own, public)
+
+
+def _cookie_name(request: Request) -> str:
+    """Return a name that depends on the port in the browser's URL, because all ports of a host share their cookies."""
+    return f"fogactors_console_{zlib.crc32(request.headers.get('host', '').encode()):08x}"
+
+
+def place_of(request: Request) -> str:
+    """Return the path and the query of a request, without the prefix."""
+    return f"{quote(request.scope['path'])}?{request.query_params}".removesuffix("?")

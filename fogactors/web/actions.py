@@ -1,0 +1,332 @@
+"""The changes that an operator can make in the console.
+
+An action on a selection, or on all that match a filter, is a `Job`. Its preview fixes the ids, so it never touches
+something that came later. It runs in the background, and goes on when its page is closed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import Raw
+
+from fogactors.calls import BAD_VALUE, reason
+from fogactors.errors import ConfigError, FogError, ScheduleError, leaves
+from fogactors.messages import PRIORITIES, Command
+from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
+from fogactors.ops.queues import set_paused
+from fogactors.runtime.program import tiers_of
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.executor.inspection import Kind, Parameter
+from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.schedules.manage import ScheduleClient
+from fogactors.web.index import ENDS, FAILURES, STATES, TaskFilter
+from fogactors.web.monitor import LetterFilter, Monitor
+from fogactors.web.pages import Query, parsed
+
+SHOWN: Final = 20
+"""Ids in a preview, and notes in a report."""
+BATCH: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """Something that can be done to many things of one kind.
+
+    Attributes:
+        verb, noun, effect: for the preview.
+        page: the list of such things.
+        run: does it to some ids, and counts them in the job.
+        matching: returns the ids of all that match the page's filter.
+    """
+
+    verb: str
+    noun: str
+    effect: str
+    page: str
+    run: Callable[[Monitor, Job, Sequence[str]], Awaitable[None]]
+    matching: Callable[[Monitor, Query], Awaitable[list[str]]]
+
+
+@dataclass(slots=True)
+class Job:
+    """An action and its things. `ids`: those that are left. `notes`: why some were not done."""
+
+    action: Action
+    user: str
+    ids: list[str]
+    total: int
+    sample: dict[str, Any]
+    state: Literal["preview", "running", "stopped", "done"] = "preview"
+    done: int = 0
+    notes: list[str] = field(default_factory=list[str])
+
+    def note(self, text: str) -> None:
+        """Keep a note, if it is among the first."""
+        if len(self.notes) < SHOWN:
+            self.notes.append(text)
+
+    async def run(self, monitor: Monitor) -> None:
+        """Work until no id is left, the state is changed, or a server fails."""
+        try:
+            while self.ids and self.state == "running":
+                await self.action.run(monitor, self, self.ids[:BATCH])
+                del self.ids[:BATCH]
+        except* FogError as errors:
+            self.notes.insert(0, str(leaves(errors)[0]))
+        self.state = "stopped" if self.ids else "done"
+        self.ids = []
+
+
+async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -> Job:
+    """Return a job that waits for its confirmation."""
+    return Job(action, user, ids, len(ids), {id_: await monitor.index.task(id_) for id_ in ids[:SHOWN]})
+
+
+# -- actions on many
+
+
+async def _cancel(monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
+    for id_ in ids:
+        row, letter = await monitor.index.task(id_), await monitor.coord.letters.get(id_)
+        generation = letter.living if letter else 0
+        # The store forgets a result long before the history does, and would then take the cancellation.
+        if row is not None and row["state"] in ENDS and row["generation"] >= generation:
+            job.note(f"{id_} has ended already: {row['state']}")
+            continue
+        found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
+        if found.state == "cancelled":
+            await monitor.index.mark_cancelled({id_: generation})
+            job.done += 1
+        else:
+            job.note(f"{id_}: {found.note}")
+
+
+def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
+    return Operator(monitor.bus, monitor.coord, by=f"{user} (console)", history=monitor.history, **options)
+
+
+async def _on_letters(
+    act: Callable[[Operator, Selection], Awaitable[object]], monitor: Monitor, job: Job, ids: Sequence[str]
+) -> None:
+    operator = _operator(monitor, job.user, tell=job.note)
+    try:
+        await act(operator, Selection(ids=tuple(ids)))
+    finally:
+        job.done += operator.tally.done
+
+
+async def _pause_queues(monitor: Monitor, job: Job, ids: Sequence[str], *, paused: bool) -> None:
+    known = await _queues(monitor, {})
+    for name in set(ids).difference(known):
+        job.note(f"the broker has no task queue {name}")
+    names = [name for name in ids if name in known]
+    await set_paused(monitor.coord, monitor.commands, names, paused=paused)
+    job.done += len(names)
+
+
+async def _command(command: Command, monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
+    for id_ in ids:
+        node, _, role = id_.rpartition("/")
+        replies = await monitor.commands.ask(command, node=node, role=f"={role}", enough=bool)
+        if replies and not replies[0].error:
+            job.done += 1
+        else:
+            job.note(f"{id_}: {replies[0].error if replies else 'it did not answer'}")
+
+
+async def _on_schedules(
+    act: Callable[[ScheduleClient, str], Awaitable[object]], monitor: Monitor, job: Job, ids: Sequence[str]
+) -> None:
+    for id_ in ids:
+        try:
+            await act(ScheduleClient(monitor.coord), id_)
+            job.done += 1
+        except ScheduleError as error:
+            job.note(str(error))
+
+
+async def _tasks(states: Sequence[str], monitor: Monitor, query: Query) -> list[str]:
+    return await monitor.index.ids(parsed(query, TaskFilter), monitor.now(), states)
+
+
+async def _letters(monitor: Monitor, query: Query) -> list[str]:
+    selection = parsed(query, LetterFilter).selection(monitor.now())
+    return [each.id async for batch in find(monitor.coord, selection) for each in batch]
+
+
+async def _queues(monitor: Monitor, _: Query) -> list[str]:
+    return [each.name for each in monitor.queues if each.has_tasks]
+
+
+async def _executors(monitor: Monitor, _: Query) -> list[str]:
+    return list(dict.fromkeys(f"{node}/{role}" for node, role, _ in monitor.executors))
+
+
+async def _schedules(monitor: Monitor, _: Query) -> list[str]:
+    return await ScheduleClient(monitor.coord).ids()
+
+
+_OPEN: Final = [state for state in STATES if state not in ENDS]
+_replay: Final = partial(_on_letters, Operator.replay)
+_REPLAYED: Final = "Each goes back to its queue, with all its attempts."
+
+ACTIONS: Final = {
+    "cancel": Action(
+        "Cancel",
+        "task",
+        "Queued tasks do not run, and running ones are stopped.",
+        "/tasks",
+        _cancel,
+        partial(_tasks, _OPEN),
+    ),
+    "replay-tasks": Action("Replay", "failed task", _REPLAYED, "/tasks", _replay, partial(_tasks, FAILURES)),
+    "replay": Action("Replay", "dead letter", _REPLAYED, "/letters", _replay, _letters),
+    "purge": Action(
+        "Purge",
+        "dead letter",
+        "A purged letter can never be replayed. Its task stays in the history as failed.",
+        "/letters",
+        partial(_on_letters, Operator.purge),
+        _letters,
+    ),
+    "pause-queues": Action(
+        "Pause",
+        "queue",
+        "Running tasks finish. All others wait until the queue is resumed.",
+        "/queues",
+        partial(_pause_queues, paused=True),
+        _queues,
+    ),
+    "resume-queues": Action(
+        "Resume", "queue", "Executors take their tasks again.", "/queues", partial(_pause_queues, paused=False), _queues
+    ),
+    "pause": Action(
+        "Pause",
+        "executor",
+        "Running tasks finish, and no others start until a resume or a restart.",
+        "/workers",
+        partial(_command, "pause"),
+        _executors,
+    ),
+    "resume": Action(
+        "Resume", "executor", "They take tasks again.", "/workers", partial(_command, "resume"), _executors
+    ),
+    "run-schedules": Action(
+        "Run",
+        "schedule",
+        "Each gets one extra run now.",
+        "/schedules",
+        partial(_on_schedules, ScheduleClient.run),
+        _schedules,
+    ),
+    "pause-schedules": Action(
+        "Pause",
+        "schedule",
+        "Due times get no runs until a resume.",
+        "/schedules",
+        partial(_on_schedules, ScheduleClient.pause),
+        _schedules,
+    ),
+    "resume-schedules": Action(
+        "Resume",
+        "schedule",
+        "Each goes on with its next due time.",
+        "/schedules",
+        partial(_on_schedules, ScheduleClient.resume),
+        _schedules,
+    ),
+}
+
+
+# -- forms
+
+_TYPES: Final[dict[Kind, Any]] = {"text": str, "integer": int, "number": float, "boolean": bool, "json": Any}
+
+
+def _check(parameters: Sequence[Parameter], args: dict[str, Raw]) -> None:
+    """Raise `ConfigError` for wrong names and plain types. Only the executor knows the other types."""
+    for name in args.keys() - {each.name for each in parameters}:
+        raise ConfigError(f"the task has no argument {name!r}; remove it")
+    for each in parameters:
+        if each.name in args:
+            try:
+                msgspec.json.decode(args[each.name], type=_TYPES[each.kind])
+            except BAD_VALUE as error:
+                raise ConfigError(f"argument {each.name!r} must be {each.annotation}: {reason(error)}") from None
+        elif each.is_required:
+            raise ConfigError(f"argument {each.name!r} is missing")
+
+
+async def edit(monitor: Monitor, user: str, form: Query) -> str:
+    """Change the arguments of a dead letter's task, and replay it if the form says so. Return its id.
+
+    Raises:
+        ConfigError: the arguments do not fit, or the letter has changed since the form was shown.
+        FogError: the broker or the store failed.
+    """
+    operator = _operator(monitor, user, full_wait_s=0)
+    signatures = await monitor.signatures()
+    entry = await operator.get(form.get("id", ""))
+    if (entry.state, f"{entry.generation}.{entry.revision}") != ("parked", form.get("version")):
+        raise ConfigError(f"dead letter {entry.id!r} was replayed or edited meanwhile; nothing was changed")
+    letter = await operator.read(entry)
+    task = task_of(letter)
+    try:
+        args = monitor.hider.restored(task.name, form.get("args", "").encode(), bytes(task.args))
+        by_name = msgspec.json.decode(args, type=dict[str, Raw])
+        new = edited(letter, msgspec.json.format(args, indent=-1))
+    except BAD_VALUE as error:
+        raise ConfigError(f"cannot use these arguments: {reason(error)}") from None
+    known = [each for each in signatures.values() if each.name == task.name]
+    if len(known) == 1:  # otherwise no worker runs, or two services use this name
+        _check(known[0].parameters, by_name)
+    await operator.store(new)
+    if form.get("replay"):
+        await operator.replay_letter(entry, new)
+    elif not await operator.wait_indexed(new):
+        raise FogError(f"{new.id} is edited, but until a dlq-reaper runs, a replay uses the old arguments")
+    return new.id
+
+
+async def submit(monitor: Monitor, user: str, form: Query) -> str:
+    """Submit a task from the form of its signature, and return its id.
+
+    Raises:
+        ConfigError: no running executor knows the task, or the arguments do not fit.
+        FogError: what `Submitter.submit_raw` raises.
+    """
+    task = (await monitor.signatures()).get(form.get("task", ""))
+    if task is None:
+        raise ConfigError("no running worker knows this task; start one")
+    args: dict[str, Raw] = {}
+    for each in task.parameters:
+        if text := form.get(f"arg.{each.name}"):
+            args[each.name] = Raw(msgspec.json.encode(text) if each.kind == "text" else text.encode())
+    _check(task.parameters, args)
+    settings, tiers = monitor.settings, tiers_of(monitor.settings)
+    async with Submitter(
+        monitor.bus,
+        monitor.coord,
+        tiers,
+        routes=ServiceRoutes(task.service, tiers.names) if task.service else None,
+        max_time_limit_s=settings.bus.max_time_limit_s,
+        max_body=settings.bus.max_body_bytes,
+        history=settings.history.keep_s > 0,
+    ) as submitter:
+        handle = await submitter.submit_raw(
+            task.name,
+            Raw(msgspec.json.encode(args)),
+            priority=form["priority"] if form.get("priority") in PRIORITIES else task.priority,
+            tier=task.tier,
+            cpu=task.cpu,
+            memory_mb=task.memory_mb,
+            max_attempts=task.max_attempts,
+            time_limit=task.time_limit,
+            deadline_s=task.deadline_s,
+        )
+        return handle.id

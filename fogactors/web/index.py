@@ -1,0 +1,312 @@
+"""The console's searchable copy of the history, in a temporary SQLite database.
+
+It is built from the store's log alone, so the console keeps nothing and any number of them may run. Times are Unix
+times. Queries run in a thread: in `fogactors up` the broker shares the event loop.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing
+from typing import Annotated, Any, Final, Literal, TypeVar, get_args
+
+import anyio
+import anyio.to_thread
+import msgspec
+from msgspec import Meta, Struct
+
+from fogactors.calls import brief
+from fogactors.errors import ConfigError
+from fogactors.messages import TaskState, Text
+from fogactors.store.flows import FLOW
+from fogactors.store.history import Page
+from fogactors.tasks.history import Record, State, records_of
+from fogactors.web.formats import moment
+from fogactors.web.hiding import Hider
+
+T = TypeVar("T")
+Row = sqlite3.Row
+
+ROWS: Final = 50
+"""Rows of one page."""
+WORDS: Final = 8
+BUCKET_S: Final = 5
+TOTALS_S: Final = 24 * 3600
+"""The resolution and the length of the charts."""
+FINE_S: Final = 4000
+COARSE_S: Final = 240
+"""Totals that are older than the first get this resolution, which is that of the chart of six hours."""
+SETTLE_S: Final = 30.0
+"""Seconds in which the history and the broker's statistics learn of a change."""
+
+ENDS: Final[tuple[str, ...]] = get_args(TaskState)
+FAILURES: Final = ("failed", "expired", "worker_lost")
+STATES: Final[tuple[str, ...]] = (*get_args(State), "unknown")
+
+_SCHEMA: Final = """
+PRAGMA journal_mode = MEMORY;
+PRAGMA cache_size = -16000;
+CREATE TABLE tasks (
+    id PRIMARY KEY, name, queue, parent, traceparent, created, position,
+    generation, rank, at, state, attempt, worker, due, started, error, args, value
+);
+CREATE INDEX by_time ON tasks (at);
+CREATE INDEX by_parent ON tasks (parent) WHERE parent NOT NULL;
+CREATE INDEX unfinished ON tasks (state, queue) WHERE rank < 2;
+CREATE TABLE attempts (
+    id, generation, attempt, state, at, started, wait_s, name, worker, position, error, traceback,
+    UNIQUE (id, generation, attempt, state, at) ON CONFLICT IGNORE
+);
+CREATE INDEX by_position ON attempts (position);
+CREATE TABLE totals (
+    at, name, tier, state, count, runs, wait_s, max_wait_s, run_s, max_run_s, PRIMARY KEY (at, name, tier, state)
+) WITHOUT ROWID;
+"""
+
+# Records of several processes arrive in any order. The newest generation wins, in it an end, then the latest record.
+_PUT_TASK: Final = """
+INSERT INTO tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+ON CONFLICT DO UPDATE SET (position, generation, rank, at, state, attempt, worker, due, started, error, args, value)
+    = (excluded.position, excluded.generation, excluded.rank, excluded.at, excluded.state, excluded.attempt,
+       excluded.worker, excluded.due, excluded.started, excluded.error, excluded.args, excluded.value)
+WHERE (excluded.generation, excluded.rank, excluded.at) >= (generation, rank, at)
+"""
+_OR_ADD: Final = """
+ON CONFLICT DO UPDATE SET count = count + excluded.count, runs = runs + excluded.runs,
+    wait_s = wait_s + excluded.wait_s, max_wait_s = max(max_wait_s, excluded.max_wait_s),
+    run_s = run_s + excluded.run_s, max_run_s = max(max_run_s, excluded.max_run_s)
+"""
+_COUNT: Final = f"""
+INSERT INTO totals
+SELECT CAST(at / :step AS INTEGER) * :step, name, substr(worker, instr(worker, '/') + 1), state, count(*),
+    count(started), total(wait_s), ifnull(max(wait_s), 0), total(at - started), ifnull(max(at - started), 0)
+FROM attempts WHERE position > :after AND state NOT IN ('running', 'handed_back') AND id NOT GLOB '*{FLOW}'
+GROUP BY 1, 2, 3, 4
+{_OR_ADD}
+"""
+_OLD: Final = f"FROM totals WHERE at < ? AND at % {COARSE_S}"
+_COARSEN: Final = f"""
+INSERT INTO totals SELECT at - at % {COARSE_S}, name, tier, state, count, runs, wait_s, max_wait_s, run_s, max_run_s
+{_OLD} {_OR_ADD}
+"""
+_SUMS: Final = f"""
+total(count) FILTER (WHERE state = 'succeeded') AS succeeded, total(count) FILTER (WHERE state IN {FAILURES}) AS failed,
+total(count) FILTER (WHERE state IN ('retrying', 'crashed')) AS retried, total(runs) AS runs,
+sum(wait_s) / sum(runs) AS wait_s, max(max_wait_s) AS max_wait_s,
+sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
+"""
+# No executor names a flow as running. It runs while one of its steps has not ended, or has just ended.
+_RUNNING_FLOWS: Final = f"""
+SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
+    AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
+"""
+_AMONG: Final = "IN (SELECT value FROM json_each(?))"
+
+
+class Paged(Struct, frozen=True, omit_defaults=True):
+    """The query of a link to one page of a list."""
+
+    page: Annotated[int, Meta(ge=1, le=10_000)] = 1
+
+
+class TaskFilter(Paged, frozen=True):
+    """A search for tasks, as the query of a link has it.
+
+    Attributes:
+        q: words that must all be in the id, name, arguments, error, worker or trace. `key=value` is an argument with
+            exactly this value, and `-word` excludes.
+        name, queue: patterns, with `*` for any text.
+        since, until: of the last change, as `moment` reads them.
+    """
+
+    q: Annotated[str, Meta(max_length=200)] = ""
+    name: Text = ""
+    queue: Text = ""
+    parent: Text = ""
+    state: Literal["", State, "unknown"] = ""
+    since: Text = ""
+    until: Text = ""
+    sort: Literal["newest", "oldest", "longest"] = "newest"
+
+    def where(self, now: float) -> tuple[str, list[Any]]:
+        """Return the condition in SQL and its values. Raises `ConfigError` for an invalid time."""
+        given = {
+            "name GLOB ?": self.name,
+            "queue GLOB ?": self.queue,
+            "parent = ?": self.parent,
+            "state = ?": self.state,
+            "at >= ?": self.since and moment(self.since, now),
+            "at <= ?": self.until and moment(self.until, now),
+        }
+        terms, values = [term for term in given if given[term] != ""], [each for each in given.values() if each != ""]
+        if len(words := self.q.split()) > WORDS:
+            raise ConfigError(f"the search has too many words; use at most {WORDS}")
+        for word in words:
+            excludes = word.startswith("-") and word != "-"
+            either, texts = _condition(word[excludes:])
+            terms.append(f"NOT ({either})" if excludes else f"({either})")
+            values += texts
+        return " AND ".join(terms) or "1", values
+
+
+def _condition(word: str) -> tuple[str, list[str]]:
+    """Return the SQL and the values that find one word of a search."""
+    key, _, value = word.partition("=")
+    if key.isidentifier() and value:
+        pairs = [f'"{key}":{each}' for each in (msgspec.json.encode(value).decode(), f"{value},", f"{value}}}")]
+        return " OR ".join(["instr(args, ?)"] * len(pairs)), pairs
+    columns, text = ("id", "name", "args", "error", "worker", "traceparent"), re.sub(r"[%_\\]", r"\\\g<0>", word)
+    return " OR ".join(rf"{column} LIKE ? ESCAPE '\'" for column in columns), [f"%{text}%"] * len(columns)
+
+
+def _open_database() -> sqlite3.Connection:
+    """Open a temporary database: in a file if SQLite can write one, otherwise in memory."""
+    try:
+        # SQLite creates the file only when its cache overflows, which could be days from now.
+        with closing(sqlite3.connect("")) as trial:
+            trial.executescript("PRAGMA cache_size = 1; CREATE TABLE trial AS SELECT zeroblob(200000)")
+    except sqlite3.OperationalError:
+        database = sqlite3.connect(":memory:", check_same_thread=False)
+        database.execute("PRAGMA temp_store = MEMORY")
+        return database
+    return sqlite3.connect("", check_same_thread=False)
+
+
+class Index:
+    """The tasks and attempts of the history.
+
+    Attributes:
+        first, position: the positions of the oldest chunk of the log, and of the last one that was added.
+    """
+
+    def __init__(self, hider: Hider) -> None:
+        self._hider = hider
+        self._db = _open_database()
+        self._db.row_factory = Row
+        self._db.executescript(_SCHEMA)
+        self._turn = anyio.CapacityLimiter(1)
+        self.first: int | None = None
+        self.position = 0
+
+    async def close(self) -> None:
+        """Delete the file."""
+        self._db.interrupt()
+        await anyio.to_thread.run_sync(self._db.close, limiter=self._turn)
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        def transaction() -> T:
+            with self._db:
+                return work()
+
+        return await anyio.to_thread.run_sync(transaction, limiter=self._turn)
+
+    async def _rows(self, query: str, *values: Any) -> list[Row]:
+        return await self._run(lambda: self._db.execute(query, values).fetchall())
+
+    # -- changes
+
+    async def add(self, page: Page, now: float) -> None:
+        """Add the next page of the log, and forget what the log has lost."""
+        await self._run(lambda: self._add(page, now))
+        self.first = page.first
+        self.position = page.chunks[-1][0] if page.chunks else self.position
+
+    def _add(self, page: Page, now: float) -> None:
+        run, first = self._db.execute, page.first or self.position + 1
+        records = [(position, each) for position, chunk in page.chunks for each in records_of(chunk)]
+        self._db.executemany(_PUT_TASK, [self._task_row(*each) for each in records])
+        attempts = [_attempt_row(position, each) for position, each in records if each.state != "queued"]
+        self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
+        run(_COUNT, {"after": self.position, "step": BUCKET_S})
+        run("DELETE FROM tasks WHERE at <= ? AND position < ?", (first / 1e6, first))
+        run("DELETE FROM attempts WHERE position < ?", (first,))
+        run("DELETE FROM totals WHERE at < ?", (now - TOTALS_S,))
+        run(_COARSEN, (now - FINE_S,))
+        run(f"DELETE {_OLD}", (now - FINE_S,))
+
+    def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
+        rank = 0 if it.state == "queued" else 2 if it.state in ENDS else 1
+        at = min(it.at.timestamp(), position / 1e6)  # a wrong clock must not keep a task at the top
+        due, started = it.due and it.due.timestamp(), it.started and it.started.timestamp()
+        return (
+            *(it.id, it.name, it.queue, it.parent, it.traceparent or "", it.created.timestamp(), position),
+            *(it.generation, rank, at, it.state, it.attempt, it.worker, due, started, brief(it.error)[:300]),
+            *(self._hider.shown(it.name, it.args), it.value and self._hider.shown(it.name, it.value)),
+        )
+
+    async def mark_cancelled(self, generations: Mapping[str, int]) -> None:
+        """Show queued tasks as cancelled, by id. Their records are written only when they reach an executor."""
+        query = "UPDATE tasks SET state = 'cancelled', rank = 2 WHERE id = ? AND generation <= ? AND rank < 2"
+        await self._run(lambda: self._db.executemany(query, generations.items()))
+
+    async def compare(
+        self, now: float, running: Collection[str], crowded: Collection[str], empty: Collection[str]
+    ) -> None:
+        """Mark tasks as `unknown` that are not where their last record says: a killed process loses its last records.
+
+        Args:
+            running: the tasks that executors name as running.
+            crowded: the executors that run more tasks than they name.
+            empty: the queues for which no task waits.
+        """
+        unknown = "UPDATE tasks SET state = 'unknown' WHERE rank < 2 AND max(at, ifnull(due, 0)) < ?"
+        before = now - SETTLE_S
+        ids = _array([*running, *(row["id"] for row in await self._rows(_RUNNING_FLOWS, before))])
+        gone = f"state = 'running' AND id NOT {_AMONG} AND worker NOT {_AMONG}"
+        await self._rows(f"{unknown} AND {gone}", before, ids, _array(crowded))
+        waits = f"state IN ('queued', 'retrying', 'crashed', 'handed_back') AND queue {_AMONG}"
+        await self._rows(f"{unknown} AND {waits}", before, _array(empty))
+        await self._rows(f"UPDATE tasks SET state = 'running' WHERE state = 'unknown' AND id {_AMONG}", ids)
+
+    # -- questions
+
+    async def search(self, wanted: TaskFilter, now: float) -> list[Row]:
+        """Return one page of the tasks that match."""
+        where, values = wanted.where(now)
+        order = {"newest": "at DESC", "oldest": "at", "longest": "run_s DESC"}[wanted.sort]
+        run_s = "CASE state WHEN 'running' THEN ? ELSE at END - started AS run_s"
+        query = f"SELECT *, {run_s} FROM tasks WHERE {where} ORDER BY {order} LIMIT {ROWS} OFFSET ?"
+        return await self._rows(query, now, *values, (wanted.page - 1) * ROWS)
+
+    async def counts(self, wanted: TaskFilter, now: float) -> dict[str, int]:
+        """Return how many tasks match in each state, whichever state the filter names."""
+        where, values = msgspec.structs.replace(wanted, state="").where(now)
+        rows = await self._rows(f"SELECT state, count(*) FROM tasks WHERE {where} GROUP BY state", *values)
+        return {row[0]: row[1] for row in sorted(rows, key=lambda row: STATES.index(row[0]))}
+
+    async def ids(self, wanted: TaskFilter, now: float, states: Sequence[str]) -> list[str]:
+        """Return the ids of all tasks that match and have one of these states, oldest first."""
+        where, values = wanted.where(now)
+        query = f"SELECT id FROM tasks WHERE {where} AND state {_AMONG} ORDER BY at"
+        return await self._run(lambda: [id_ for (id_,) in self._db.execute(query, (*values, _array(states)))])
+
+    async def task(self, id_: str) -> Row | None:
+        """Return a task in its latest state."""
+        return next(iter(await self._rows("SELECT * FROM tasks WHERE id = ?", id_)), None)
+
+    async def attempts(self, id_: str) -> list[Row]:
+        """Return the last record of each run of a task, oldest first."""
+        rows = await self._rows("SELECT * FROM attempts WHERE id = ? ORDER BY at DESC LIMIT 400", id_)
+        return list({row["started"] or row["at"]: row for row in reversed(rows)}.values())
+
+    async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
+        """Return counts, waits and run times, for each `key` of `by` and each `time` of `step_s` seconds."""
+        query = f"SELECT {by} AS key, at / ? * ? AS time, {_SUMS} FROM totals WHERE at >= ? GROUP BY key, time"
+        return await self._rows(query, step_s, step_s, since)
+
+
+def _attempt_row(position: int, it: Record) -> tuple[Any, ...]:
+    started = it.started and it.started.timestamp()
+    # A replay keeps the time of the first submit, so its wait is unknown.
+    ready = it.due or (it.started if it.generation else None) or it.created
+    wait_s = started and max(0.0, started - ready.timestamp())
+    return (
+        *(it.id, it.generation, it.attempt, it.state, it.at.timestamp(), started, wait_s, it.name, it.worker, position),
+        *(brief(it.error), it.error and it.error.traceback),
+    )
+
+
+def _array(texts: Collection[str]) -> str:
+    return msgspec.json.encode(list(texts)).decode()

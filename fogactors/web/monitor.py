@@ -1,0 +1,251 @@
+"""The console's view of an installation. It asks in the background, so that no page waits for a server that is down."""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+import anyio
+import msgspec
+
+from fogactors.bus.base import Bus
+from fogactors.calls import BAD_VALUE
+from fogactors.config.settings import Settings
+from fogactors.errors import CoordError, FogError, WireError, leaves
+from fogactors.messages import ClusterChange, Command, Reason, Text
+from fogactors.ops.dlq import Selection, find
+from fogactors.ops.queues import QueueState
+from fogactors.ops.status import Facts, read_facts
+from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
+from fogactors.runtime.reach import Clients
+from fogactors.store.dlq import ParkedLetter
+from fogactors.store.types import CLUSTER_MASTER, Coord
+from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.commands import CommandClient, Enough
+from fogactors.tasks.executor.inspection import Inspection, Signature
+from fogactors.tasks.history import HistoryWriter
+from fogactors.web.formats import moment
+from fogactors.web.hiding import Hider
+from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
+from fogactors.wire.codec import decode
+
+WATCHED_S: Final = 1.0
+UNWATCHED_S: Final = 15.0
+"""Seconds between two questions while a page is open, and while none is."""
+CATCH_UP_S: Final = 0.4
+"""Seconds that a page waits for the index. Then it says that the history is still being read."""
+CHARTED: Final = 5
+"""The longest queues, whose lengths are kept for the chart."""
+
+
+class LetterFilter(Paged, frozen=True):
+    """A search for dead letters, as the query of a link has it. `q`: text in the id or in the error."""
+
+    q: Text = ""
+    name: Text = ""
+    queue: Text = ""
+    reason: Literal["", Reason] = ""
+    state: Literal["parked", "replayed"] = "parked"
+    since: Text = ""
+
+    def selection(self, now: float) -> Selection:
+        """Return the same as a `Selection`. Raises `ConfigError` for an invalid time."""
+        return Selection(
+            reasons=frozenset({self.reason} if self.reason else ()),
+            task=self.name or None,
+            queue=self.queue or None,
+            text=self.q,
+            newer_than_s=now - moment(self.since, now) if self.since else None,
+            states=frozenset({self.state}),
+        )
+
+
+@dataclass(slots=True)
+class Letters:
+    """One page of dead letters, newest first, and how many match in each queue."""
+
+    rows: list[ParkedLetter] = field(default_factory=list[ParkedLetter])
+    by_queue: Counter[str | None] = field(default_factory=Counter[str | None])
+
+
+class Monitor:
+    """The last answers of the broker, the store and the executors.
+
+    Args:
+        is_guest: whether it runs inside `fogactors up`. Then it asks nothing before the first page is opened, and reads
+            the history only while one is open: that would take time from the broker.
+
+    Attributes:
+        facts: the same that `fogactors status` shows; `None` until the first answer.
+        executors: the node, role and answer of each.
+        lengths: Unix times, with the messages that waited in the longest queues.
+        changes: Unix times, with what happened to the broker and the store; newest first.
+        errors: why a part of the view is out of date, by the name of the part.
+    """
+
+    def __init__(self, settings: Settings, bus: Bus, coord: Coord, *, is_guest: bool) -> None:
+        self.settings = settings
+        self.bus = bus
+        self.coord = coord
+        self.commands = CommandClient(bus)
+        self.tracker = Tracker(bus, coord, result_ttl_s=settings.coord.result_ttl_s, now=coord.clock.now)
+        self.history = HistoryWriter(coord)
+        self.hider = Hider(settings.console.hide)
+        self.index = Index(self.hider)
+        self.facts: Facts | None = None
+        self.leader: str | None = None
+        self.executors: list[tuple[str, str, Inspection]] = []
+        self.lengths: deque[tuple[float, dict[str, int]]] = deque(maxlen=TOTALS_S // BUCKET_S)
+        self.changes: deque[tuple[float, str]] = deque(maxlen=200)
+        self.errors: dict[str, str] = {}
+        self.caught_up = anyio.Event()
+        self._is_guest = is_guest
+        self._watched_until = -math.inf
+        self._cancellations_at = -math.inf
+        self._wake = anyio.Event()
+        self._states: dict[str, str] = {}
+        self._letters: dict[object, Letters] = {}
+        self._scanning = anyio.Lock()
+        self._signatures: tuple[float, dict[str, Signature]] = (-math.inf, {})
+
+    def now(self) -> float:
+        """Return the Unix time by the store's clock."""
+        return self.coord.clock.now().timestamp()
+
+    @property
+    def queues(self) -> tuple[QueueState, ...]:
+        """All queues; none while the broker is unavailable."""
+        return self.facts.queues.queues if self.facts and self.facts.queues else ()
+
+    @property
+    def _is_watched(self) -> bool:
+        return anyio.current_time() < self._watched_until
+
+    async def watch(self) -> None:
+        """Note that a page is open. If none was, wait a moment for the newest history."""
+        was_watched, self._watched_until = self._is_watched, anyio.current_time() + UNWATCHED_S
+        if not was_watched:
+            self._wake.set()
+            self._wake, self.caught_up = anyio.Event(), anyio.Event()
+            with anyio.move_on_after(CATCH_UP_S):
+                await self.caught_up.wait()
+
+    # -- in the background
+
+    async def run(self) -> None:
+        """Keep the view up to date until this is cancelled."""
+        if self._is_guest and not self._is_watched:
+            await self._wake.wait()
+        async with anyio.create_task_group() as loops:
+            loops.start_soon(self._repeat, "status", self._read_facts)
+            loops.start_soon(self._repeat, "workers", self._inspect)
+            loops.start_soon(self._repeat, "history", self._read_history)
+            loops.start_soon(self._follow_cluster)
+            loops.start_soon(self.history.run)
+
+    async def _repeat(self, part: str, read: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await read()
+                self.errors.pop(part, None)
+            except* (FogError, sqlite3.OperationalError) as errors:  # the second for a full disk
+                self.errors[part] = str(leaves(errors)[0])
+            with anyio.move_on_after(WATCHED_S if self._is_watched else UNWATCHED_S):
+                await self._wake.wait()
+
+    async def _read_facts(self) -> None:
+        facts = self.facts = await read_facts(self.settings, self.facts, Clients(self.settings, self.bus, self.coord))
+        now = self.now()
+        if facts.queues:
+            waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})
+            if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
+                self.lengths.pop()
+            self.lengths.append((now, dict(waiting.most_common(CHARTED))))
+        with suppress(CoordError):  # the facts say so
+            self.leader = None if facts.store.error else await self.coord.holder(CLUSTER_MASTER)
+        states = {
+            "the broker": "unavailable" if facts.broker.error else "available",
+            "the store": "unavailable" if facts.store.error else "read-only" if facts.store.refusal else "available",
+            **({"the leader": self.leader} if self.leader else {}),
+            **{node.name: "up" if node.running else "down" for node in facts.broker.nodes},
+        }
+        self.changes.extendleft((now, f"{it} is {states[it]}") for it in states if self._states.get(it) != states[it])
+        self._states |= states
+
+    async def _follow_cluster(self) -> None:
+        while True:
+            with suppress(CoordError):  # the facts say so
+                async with self.coord.listen(EVENTS_CHANNEL) as notices:
+                    async for notice in notices:
+                        with suppress(WireError):
+                            it = decode(notice.encode(), ClusterChange)
+                            what = f"{it.what.replace('_', ' ')} {it.detail} {'began' if it.on else 'ended'}"
+                            self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
+            await anyio.sleep(WATCHED_S)
+
+    async def _ask(self, command: Command, answer: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
+        """Return the node, role and answer of each executor, without answers that cannot be read."""
+        found: list[tuple[str, str, Any]] = []
+        for reply in await self.commands.ask(command, enough=enough):
+            with suppress(*BAD_VALUE):
+                found.append((reply.node, reply.role, msgspec.json.decode(reply.data or b"", type=answer)))
+        return found
+
+    async def _inspect(self) -> None:
+        self.executors = await self._ask("inspect", Inspection)
+
+    async def _read_history(self) -> None:
+        while self._is_watched or not self._is_guest:
+            page = await self.coord.history.read(self.index.position)
+            await self.index.add(page, self.now())
+            if not page.chunks:
+                self.caught_up.set()
+                await self._compare()
+                return
+
+    async def _compare(self) -> None:
+        if anyio.current_time() >= self._cancellations_at:  # seldom, because there may be 100,000
+            self._cancellations_at = anyio.current_time() + UNWATCHED_S
+            await self.index.mark_cancelled(await self.coord.cancelled())
+        if self.errors or self.facts is None or self.facts.queues is None:
+            return
+        executors = [each for _, _, each in self.executors]
+        await self.index.compare(
+            self.now(),
+            running=[id_ for each in executors for id_ in each.running],
+            crowded=[each.worker for each in executors if each.load.running > len(each.running)],
+            # A delayed task may belong to any queue.
+            empty=[] if self.facts.queues.delayed else [each.name for each in self.queues if each.is_idle],
+        )
+
+    # -- for single pages
+
+    async def letters(self, wanted: LetterFilter) -> Letters:
+        """Return a page of dead letters. Raises `CoordError`, `ConfigError`."""
+        selection = wanted.selection(self.now())
+        # The whole index is read, so an answer serves until the index changes.
+        key = (wanted, await self.coord.letters.position(), self.now() // UNWATCHED_S)
+        async with self._scanning:
+            if key not in self._letters:
+                found, newest = Letters(), deque[ParkedLetter](maxlen=wanted.page * ROWS)
+                async for batch in find(self.coord, selection):
+                    newest.extendleft(batch)
+                    found.by_queue.update(each.queue for each in batch)
+                found.rows = list(newest)[(wanted.page - 1) * ROWS :]
+                self._letters = {**dict(list(self._letters.items())[-10:]), key: found}
+            return self._letters[key]
+
+    async def signatures(self) -> dict[str, Signature]:
+        """Return the tasks that running executors know, by `service/name`. Raises `BusError`."""
+        until, known = self._signatures
+        if not known or anyio.current_time() >= until:
+            expected = sum(role.startswith("tier-executor") for _, role, _ in self.executors)
+            answers = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
+            known = {f"{each.service}/{each.name}": each for _, _, answer in answers for each in answer}
+            self._signatures = anyio.current_time() + UNWATCHED_S, known
+        return known

@@ -1,0 +1,178 @@
+"""The role `console`: an actor that serves the pages, beside a link to the broker.
+
+`monitor` collects what the pages show, and `index` makes the history searchable. `site` routes the requests that
+`access` lets in: to `pages`, which read, and to `actions`, which change something.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
+from typing import Any, Final
+
+import anyio
+import uvicorn
+
+from fogactors.bus.base import Bus
+from fogactors.config.settings import CONSOLE_PORT, Settings
+from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
+from fogactors.errors import BusError, ConfigError
+from fogactors.listener import accepting, bind
+from fogactors.roles import CONSOLE
+from fogactors.roles.base import controlled, with_link
+from fogactors.runtime.program import Program
+from fogactors.store.types import Coord
+from fogactors.web.access import Access
+from fogactors.web.monitor import Monitor
+from fogactors.web.site import Site
+
+TREE: Final = "web"
+CLOSE_S: Final = 2
+"""Seconds that requests get to finish at a stop."""
+CONNECT_S: Final = 3.0
+MAX_ANONYMOUS_BYTES: Final = 32 * 1024
+"""The maximum number of bytes read before a login: enough for the largest headers and the login form."""
+
+
+class _Server(uvicorn.Server):
+    @contextmanager
+    def capture_signals(self) -> Generator[None]:
+        yield  # the program handles them
+
+    def create_protocol(self, on_login: Callable[[], None]) -> asyncio.Protocol:
+        """Return the protocol for one connection. Its requests find `on_login` in their `state`."""
+        protocol: Any = self.config.http_protocol_class
+        return protocol(config=self.config, server_state=self.server_state, app_state={"on_login": on_login})
+
+
+class LinkStarter(Actor[Any]):
+    """An actor that adds the link to its supervisor once there is a broker: the first start of a link must succeed."""
+
+    def __init__(self, bus: Bus, link: SupervisorSpec) -> None:
+        self._bus = bus
+        self._link = link
+
+    async def run(self) -> None:
+        while not self.ctx.stop_requested:
+            with suppress(BusError):  # the pages say why
+                await self._bus.open(timeout=CONNECT_S)
+                await self.ctx.system.ref(TREE).ask(StartChild(self._link), timeout=self._link.start_s)
+                return
+            with anyio.move_on_after(CONNECT_S):
+                await self.ctx.wait_stop()
+
+
+class WebConsole(Actor[Any]):
+    """The web server. It does not restart with the link: it is needed most while the broker is unavailable."""
+
+    def __init__(self, settings: Settings, bus: Bus, coord: Coord, listener: socket.socket, *, is_guest: bool) -> None:
+        self._monitor = Monitor(settings, bus, coord, is_guest=is_guest)
+        self._config = settings.console
+        self._listener = listener
+
+    async def run(self) -> None:
+        try:
+            async with anyio.create_task_group() as background:
+                background.start_soon(self._monitor.run)
+                await self._serve(Site(self._monitor, background, self.ctx.emit))
+                background.cancel_scope.cancel()
+        finally:
+            with anyio.move_on_after(CLOSE_S, shield=True):
+                await self._monitor.index.close()
+        raise StopRequested
+
+    async def _serve(self, site: Site) -> None:
+        config = uvicorn.Config(
+            site.app(),
+            lifespan="off",
+            http="h11",
+            ws="none",
+            log_config=None,
+            log_level="error",
+            access_log=False,  # searches have arguments in them
+            server_header=False,
+            proxy_headers=False,
+            timeout_graceful_shutdown=CLOSE_S,
+            ssl_certfile=self._config.cert_file or None,
+            ssl_keyfile=self._config.key_file or None,
+        )
+        config.load()
+        server = _Server(config)
+
+        async def serve() -> None:
+            # Cancelling uvicorn would leave its connections open. It exits within `CLOSE_S`.
+            with anyio.CancelScope(shield=True):
+                await server.serve(sockets=[])
+
+        async with anyio.create_task_group() as serving:
+            serving.start_soon(serve)
+            try:
+                async with accepting(
+                    self._listener, server.create_protocol, max_bytes=MAX_ANONYMOUS_BYTES, ssl=config.ssl
+                ):
+                    await self.ctx.wait_stop()
+            finally:
+                site.closing.set()
+                server.should_exit = True
+
+
+@asynccontextmanager
+async def serving_console(program: Program, settings: Settings, *, is_guest: bool) -> AsyncGenerator[str]:
+    """Run the console in a program. Yields its URL.
+
+    If no login is configured, a token is generated and included in the URL. A configured token is never included.
+
+    Args:
+        settings: name the broker and the store as another process would reach them.
+        is_guest: whether it runs inside `fogactors up`, which takes a free port if the default one is in use.
+
+    Raises:
+        ConfigError: the console cannot listen on its address, or its certificate cannot be used.
+    """
+    context, config = program.context, settings.console
+    _check(settings)
+    token = "" if Access(settings).has_logins else secrets.token_hex(16)
+    settings = replace(settings, console=replace(config, token=token or config.token))
+    bus = context.make_bus(CONSOLE)
+    with _listen(
+        config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
+    ) as listener:
+        web = ChildSpec(
+            id="server", factory=lambda: WebConsole(settings, bus, context.coord, listener, is_guest=is_guest)
+        )
+        link = (with_link if is_guest else controlled)(context, CONSOLE, bus)
+        starter = ChildSpec(id="starter", factory=lambda: LinkStarter(bus, link), restart="transient")
+        tree = await program.system.start(
+            SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
+        )
+        await tree.ask(StartChild(starter))  # only now, because it asks its supervisor at once
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - browsers block these
+        host = f"[{host}]" if ":" in host else host
+        url = config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
+        yield f"{url.rstrip('/')}/?token={token}" if token else url
+        await program.system.stop(tree)  # before `fogactors up` closes the port that it asks
+
+
+def _check(settings: Settings) -> None:
+    """Check here, and not with all settings: other roles read the same file, but do not get the console's secrets."""
+    config = settings.console
+    if config.cert_file or config.key_file:
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(config.cert_file, config.key_file or None)
+        except OSError as error:
+            raise ConfigError(f"[console] cert_file and key_file cannot be used: {error}") from error
+
+
+def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
+    """Listen on the first of these ports that is free."""
+    try:
+        return bind(host, ports[0])
+    except OSError as error:
+        if ports[1:]:
+            return _listen(host, ports[1:])
+        raise ConfigError(f"the console cannot listen: {error.strerror}; change [console] host or port") from error

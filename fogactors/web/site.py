@@ -1,0 +1,279 @@
+"""The routes of the console: how a request becomes a page, a stream of updates, or an action.
+
+A page is rendered on the server. If its template has a block `live`, it is rendered again every second, and sent as a
+server-sent event to a browser that asks the page's own URL for `text/event-stream`.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlencode
+
+import anyio
+import jinja2
+import msgspec
+from anyio.abc import TaskGroup
+from markupsafe import Markup
+from msgspec import Struct
+from starlette.applications import Starlette
+from starlette.datastructures import QueryParams
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp
+
+from fogactors.errors import BusUnavailable, CoordError, DeadLetterMissing, FogError
+from fogactors.ops.problems import problems_of
+from fogactors.text import printable
+from fogactors.web import actions, formats, pages
+from fogactors.web.access import Access, place_of
+from fogactors.web.index import ENDS, ROWS
+from fogactors.web.monitor import Monitor
+from fogactors.web.pages import Query, Values, View
+
+HERE: Final = Path(__file__).parent
+UPDATE_S: Final = 1.0
+FORM_S: Final = 10.0
+"""The deadline for the body of a request."""
+FORM_BYTES: Final = 1 << 20
+LOGIN_BYTES: Final = 8192
+MOST_STREAMS: Final = 50
+MOST_JOBS: Final = 100
+
+
+class ConsoleAction(Struct, frozen=True, kw_only=True):
+    """The log event of a change that an operator has made. `ids`: the first ones of `count`."""
+
+    at: datetime
+    user: str
+    action: str
+    count: int
+    ids: list[str]
+
+
+class Site:
+    """The web application.
+
+    Args:
+        background: runs the jobs.
+        emit: takes log events.
+
+    Attributes:
+        closing: set it to end all streams.
+    """
+
+    def __init__(self, monitor: Monitor, background: TaskGroup, emit: Callable[[object], None]) -> None:
+        self.closing = anyio.Event()
+        self._monitor = monitor
+        self._background = background
+        self._emit = emit
+        self._access = Access(monitor.settings)
+        self._jobs: dict[str, actions.Job] = {}
+        self._streams = 0
+        self._templates = jinja2.Environment(
+            loader=jinja2.FileSystemLoader(HERE / "templates"),
+            autoescape=True,
+            finalize=_printable,
+            undefined=jinja2.StrictUndefined,
+            lstrip_blocks=True,
+        )
+        filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix)
+        shared: Any = {"url": self._url, "monitor": monitor, "ACTIONS": actions.ACTIONS, "ENDS": ENDS, "ROWS": ROWS}
+        self._templates.filters.update({each.__name__: each for each in filters})
+        self._templates.globals.update(shared)
+
+    def app(self) -> ASGIApp:
+        """Return the application, behind its guard."""
+        views: list[View] = [
+            *(pages.tasks, pages.task, pages.queues, pages.workers, pages.letters, pages.letter),
+            *(pages.schedules, pages.messaging, pages.cluster, pages.submit, self.job, self.login),
+        ]
+        posts = {
+            "/logout": self._sign_out,
+            "/preview": self._preview,
+            "/job": self._start_or_stop,
+            "/letter": partial(self._send_form, pages.letter, actions.edit),
+            "/submit": partial(self._send_form, pages.submit, actions.submit),
+        }
+        routes = [
+            Route("/", partial(self._show, pages.overview)),
+            *(Route(f"/{view.__name__}", partial(self._show, view)) for view in views),
+            *(Route(path, post, methods=["POST"]) for path, post in posts.items()),
+            Route("/login", self._sign_in, methods=["POST"], max_body_size=LOGIN_BYTES),
+            Mount("/static", StaticFiles(directory=HERE / "static")),
+        ]
+        handlers = dict.fromkeys((HTTPException, FogError), self._show_error)
+        app = Starlette(routes=routes, exception_handlers=handlers, max_body_size=FORM_BYTES)
+        app.router.redirect_slashes = False  # such a redirect would lose the prefix
+        return self._access.guard(app)
+
+    # -- pages
+
+    def _url(self, path: str, base: Struct | None = None, **query: Any) -> str:
+        """Return a link. Its query is a filter `base` with changes; empty values are left out."""
+        given: dict[str, Any] = msgspec.to_builtins(base or {}) | query
+        text = urlencode({key: value for key, value in given.items() if value})
+        return f"{self._access.prefix}{path}?{text}".removesuffix("?")
+
+    def _values(self, request: Request, values: Values) -> Values:
+        """Return the values of a page, with those that all pages have."""
+        user = self._access.user(request)
+        facts = self._monitor.facts if user else None
+        return {
+            "user": user,
+            "may_act": bool(user and user.may_act),
+            "here": place_of(request) if request.method == "GET" else "/",
+            "query": request.query_params,
+            "facts": facts,
+            "problems": problems_of(facts) if facts else [],
+            "error": "",
+            "form": {},
+            **values,
+        }
+
+    def _render(self, request: Request, name: str, values: Values, status: int = 200) -> Response:
+        template = self._templates.get_template(f"{name}.html")
+        page = template.render(self._values(request, values), is_live="live" in template.blocks)
+        return HTMLResponse(page, status)
+
+    async def _show(self, view: View, request: Request) -> Response:
+        if request.headers.get("accept") == "text/event-stream":
+            template = self._templates.get_template(f"{view.__name__}.html")
+            if "live" not in template.blocks:
+                raise HTTPException(406, "this page has no updates")
+            if self._streams >= MOST_STREAMS:
+                raise HTTPException(429, "too many pages are open; close some")
+            updates = self._updates(view, template, request)
+            return StreamingResponse(updates, media_type="text/event-stream", headers={"x-accel-buffering": "no"})
+        if self._access.user(request):
+            await self._monitor.watch()
+        return self._render(request, view.__name__, await view(self._monitor, request.query_params))
+
+    async def _updates(self, view: View, template: jinja2.Template, request: Request) -> AsyncIterator[bytes]:
+        self._streams += 1
+        try:
+            while not self.closing.is_set() and self._access.user(request):
+                began = anyio.current_time()
+                await self._monitor.watch()
+                try:
+                    values = self._values(request, await view(self._monitor, request.query_params))
+                except (FogError, HTTPException):
+                    return  # the browser says that the page is out of date, and tries again
+                yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
+                # An expensive search takes at most a fifth of the time.
+                with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - began))):
+                    await self.closing.wait()
+        finally:
+            self._streams -= 1
+
+    async def _show_error(self, request: Request, error: Exception) -> Response:
+        status, text = _explained(error)
+        return self._render(request, "error", {"error": text}, status)
+
+    # -- logins
+
+    async def login(self, _: Monitor, query: Query) -> Values:
+        return {"next": query.get("next", "")}
+
+    async def _sign_in(self, request: Request) -> Response:
+        form = await _form(request)
+        place = form.get("next", "")
+        response = RedirectResponse(self._url(place if re.fullmatch(r"/[a-z]*(\?.*)?", place) else "/"), 303)
+        try:
+            self._access.sign_in(request, response, form.get("name", ""), form.get("password", ""))
+        except HTTPException as error:
+            values = await self.login(self._monitor, form)
+            return self._render(request, "login", {**values, "error": error.detail}, error.status_code)
+        return response
+
+    async def _sign_out(self, request: Request) -> Response:
+        self._access.sign_out(request)
+        return RedirectResponse(self._url("/"), 303)
+
+    # -- actions; the guard lets only operators come here with a POST
+
+    def _name(self, request: Request) -> str:
+        user = self._access.user(request)
+        if user is None:
+            raise HTTPException(403, "the session has ended; sign in again")
+        return user.name
+
+    def _log(self, user: str, action: str, ids: list[str]) -> None:
+        at = self._monitor.coord.clock.now()
+        self._emit(ConsoleAction(at=at, user=user, action=action, count=len(ids), ids=ids[: actions.SHOWN]))
+
+    async def job(self, _: Monitor, query: Query) -> Values:
+        if query.get("id") not in self._jobs:
+            raise HTTPException(404, "this preview has expired; choose again")
+        return {"job": self._jobs[query["id"]]}
+
+    async def _preview(self, request: Request) -> Response:
+        form = await _form(request)
+        action, user = actions.ACTIONS.get(form.get("action", "")), self._name(request)
+        if action is None:
+            raise HTTPException(400, "there is no such action")
+        if form.get("scope") == "all":
+            ids = await action.matching(self._monitor, QueryParams(form.get("filter", "")))
+        else:
+            ids = list(dict.fromkeys(unquote(each) for each in form.getlist("id") if each))
+        id_, job = secrets.token_urlsafe(16), await actions.preview(self._monitor, action, user, ids)
+        # One preview for each user, because it may hold 200,000 ids.
+        kept = [(key, each) for key, each in self._jobs.items() if (each.user, each.state) != (user, "preview")]
+        self._jobs = {**dict(kept[-MOST_JOBS:]), id_: job}
+        return RedirectResponse(self._url("/job", id=id_), 303)
+
+    async def _start_or_stop(self, request: Request) -> Response:
+        form = await _form(request)
+        job: actions.Job = (await self.job(self._monitor, form))["job"]
+        if form.get("stop"):
+            job.state = "stopped" if job.state == "running" else job.state
+        elif job.state == "preview":  # a second click does nothing
+            job.user, job.state = self._name(request), "running"
+            self._log(job.user, f"{job.action.verb.lower()} {job.action.noun}", job.ids)
+            self._background.start_soon(job.run, self._monitor)
+        return RedirectResponse(self._url("/job", id=form["id"]), 303)
+
+    async def _send_form(
+        self, view: View, act: Callable[[Monitor, str, Query], Awaitable[str]], request: Request
+    ) -> Response:
+        """Carry out a form and go to its task. After an error show the form again, with what was typed."""
+        form, user = await _form(request), self._name(request)
+        try:
+            id_ = await act(self._monitor, user, form)
+        except FogError as error:
+            status, text = _explained(error)
+            values = {**await view(self._monitor, form), "error": text, "form": form}
+            return self._render(request, view.__name__, values, status)
+        self._log(user, act.__name__ + (" and replay" if form.get("replay") else ""), [id_])
+        return RedirectResponse(self._url("/task", id=id_), 303)
+
+
+async def _form(request: Request) -> QueryParams:
+    try:
+        with anyio.fail_after(FORM_S):
+            return QueryParams(parse_qsl((await request.body()).decode(), max_num_fields=2000))
+    except (TimeoutError, ClientDisconnect, ValueError):
+        raise HTTPException(400, "the form cannot be read; send it again") from None
+
+
+def _explained(error: Exception) -> tuple[int, str]:
+    """Return the status and the text of an error."""
+    if isinstance(error, HTTPException):
+        return error.status_code, error.detail
+    is_unavailable = isinstance(error, BusUnavailable | CoordError)
+    return 503 if is_unavailable else 404 if isinstance(error, DeadLetterMissing) else 400, str(error)
+
+
+def _printable(value: object) -> object:
+    """Show control characters as escapes: they could turn the direction of reading, or end up in a terminal."""
+    if isinstance(value, str) and not isinstance(value, Markup):
+        return printable(value, keep="\n\r\t")
+    return "" if value is None else value
