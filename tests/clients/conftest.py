@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from fogactors.runtime.instance import Instance, running_instance
-from tests.app.test_cli import start, wait_line
+from tests.cli.test_cli import start, wait_line
 from tests.support.cache import CONSTRAINTS, cached, environment
 
 HERE = Path(__file__).parent

@@ -32,10 +32,10 @@ from fogactors.wire import Queue, Topology, fog_topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User, user_definitions
 from fogactors.wire.topology import RESULTS_PENDING
 from fogactors.wire.work import work_queue
-from tests.coord.walled import AclRedis
 from tests.integration.fog import Fog, Services, until
 from tests.integration.page import free_port, shows
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.store.walled import AclRedis
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.app.test_up import running
+from tests.cli.test_up import running
 from tests.integration.fog import Command, Services
 from tests.pythons import find_python
 from tests.support.cache import cached, environment

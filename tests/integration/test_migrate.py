@@ -34,9 +34,9 @@ from fogactors.store.flows import END, FlowHead, Node
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import PARKED, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
-from tests.app.test_cli import start, wait_line
-from tests.coord.test_contract_schedules import stored
+from tests.cli.test_cli import start, wait_line
 from tests.integration.fog import Fog, Services, connected, store, until
+from tests.store.test_contract_schedules import stored
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

@@ -14,8 +14,8 @@ import pytest
 from fogactors.tasks.history import records_of
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import run_id
-from tests.coord.test_contract_history import chunks_in
 from tests.integration.fog import Command, Fog, Services, store, until
+from tests.store.test_contract_history import chunks_in
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

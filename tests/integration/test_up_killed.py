@@ -14,7 +14,7 @@ import pytest
 from fogactors.errors import FogError
 from fogactors.messages import TaskResult
 from fogactors.tasks.client.handle import Handle
-from tests.app.test_cli import start, wait_line
+from tests.cli.test_cli import start, wait_line
 from tests.integration.up_service import square, squares
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.power import MortalDisk

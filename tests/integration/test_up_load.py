@@ -13,7 +13,7 @@ import pytest
 
 from fogactors.messaging import RPCClient, RPCServer
 from fogactors.runtime.instance import Instance, running_instance
-from tests.app.test_cli import start, wait_line
+from tests.cli.test_cli import start, wait_line
 from tests.integration.fog import Services, submitting
 from tests.integration.test_delays import DAY_S, all_on_time, submit_many, submit_short
 from tests.integration.worker_tasks import nap

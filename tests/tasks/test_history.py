@@ -15,8 +15,8 @@ from fogactors.store import MemoryCoord, MemoryStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
 from fogactors.wire.topology import DLX
-from tests.coord.test_contract_history import chunks_in
 from tests.integration.fog import until
+from tests.store.test_contract_history import chunks_in
 from tests.tasks import fog_tasks
 from tests.tasks.harness import fog, message
 

@@ -26,10 +26,10 @@ from fogactors.tasks.history import HistoryWriter
 from fogactors.web.actions import ACTIONS
 from fogactors.wire import encode
 from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
-from tests.coord.beats import write_beat
 from tests.integration.fog import Fog, Services, store
 from tests.integration.page import free_port
 from tests.integration.tls import make_authority, make_certificate
+from tests.store.beats import write_beat
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of
 

@@ -17,7 +17,6 @@ from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import expect
 
 from fogactors.wire.access import User, user_definitions
-from tests.coord.walled import AclRedis
 from tests.images.servers import running
 from tests.integration.fog import Fog, Services, apply_topology, until
 from tests.integration.page import free_port
@@ -25,6 +24,7 @@ from tests.integration.test_access import TIERS, Walled
 from tests.prometheus.test_alerts import PAGE, RULES, YAML
 from tests.services import RabbitMQ
 from tests.services.archive import unpacked_program
+from tests.store.walled import AclRedis
 from tests.web import shop
 from tests.web.support import TOKEN, browsing, shopping, start_console, start_worker
 

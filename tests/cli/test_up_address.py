@@ -1,0 +1,143 @@
+"""The address and credentials of `fogactors up`, with real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import anyio
+import pytest
+from anyio.streams.buffered import BufferedByteReceiveStream
+
+from fogactors.cli.listen import parse_address
+from fogactors.errors import ConfigError
+from fogactors.messaging.session import Session
+from tests.cli.test_cli import wait_line
+from tests.cli.test_up import SHOP, fog, run, running
+from tests.services import ServiceUnavailable, skip_or_fail
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "shop.py").write_text(SHOP)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FOGACTORS_CONSOLE__PORT", "0")
+
+
+def saved_url(data: str = "data") -> str:
+    return json.loads(Path(data, "up.json").read_text())["url"]
+
+
+def url_of_run(data: str = "data") -> str:
+    with running("up", "--data", data, until="up is up"):
+        return saved_url(data)
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+def test_program_fails_after_up_is_killed(monkeypatch: pytest.MonkeyPatch):
+    with running("up", "shop:shop", "--data", "data", until="up is up") as up:
+        up.kill()
+    monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
+    assert "BusUnavailable: service shop uses `fogactors up`, which is not running" in run("shop.py")
+    fog("forget", "shop")
+    assert "ran in this process" in run("shop.py")
+
+
+def test_url_persists_with_a_backup_of_the_data(monkeypatch: pytest.MonkeyPatch):
+    url = url_of_run()
+    fog("backup", "data", "copy")
+    assert Path("copy/up.json").stat().st_mode & 0o077 == 0
+    monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "new-container")
+    assert url_of_run("copy") == url
+
+
+def test_upgrade_keeps_the_url_of_the_runtime_file():
+    url, path = f"amqp://up:old@127.0.0.1:{free_port()}", Path(os.environ["FOGACTORS_RUNTIME_DIR"], "up.json")
+    path.parent.mkdir()
+    path.write_text(json.dumps({"url": url, "pid": 1}))
+    assert url_of_run() == url
+
+
+def test_password_changes_if_another_program_took_the_port():
+    before = urlsplit(url_of_run())
+    with socket.create_server(("127.0.0.1", before.port)):
+        assert urlsplit(url_of_run()).password != before.password
+
+
+def test_clients_use_the_configured_address_and_password(monkeypatch: pytest.MonkeyPatch):
+    address = f"127.0.0.1:{free_port()}"
+    monkeypatch.setenv("FOGACTORS_UP__PASSWORD", "correct/horse@battery")
+    with running("up", "shop:shop", "--memory", "--listen", address, until="worker-shop is up"):
+        monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-container")
+        monkeypatch.setenv("FOGACTORS_URL", f"amqp://up:correct%2Fhorse%40battery@{address}")
+        assert "ran in another process" in run("shop.py")
+
+
+def test_unavailable_listen_address_is_an_error():
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        assert f"fogactors: cannot listen on {address}: " in fog("up", "--memory", "--listen", address)
+
+
+@pytest.mark.parametrize("text", ["", "5672", "host", ":5672", "host:0", "host:70000", "amqp://host:1", "a@host:1"])
+def test_invalid_listen_address_is_rejected(text: str):
+    with pytest.raises(ConfigError, match="--listen must be HOST:PORT"):
+        parse_address(text)
+
+
+def test_listen_address_may_be_ipv6():
+    assert parse_address("[::1]:5672") == ("::1", 5672)
+
+
+@pytest.mark.parametrize("task", ["submits", "submits_and_blocks"])
+def test_tasks_submit_to_the_broker_of_the_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
+    with running("up", "--data", "data", until="up is up"):
+        Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[coord]\nurl = "{saved_url()}"\n')
+        monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-machine")
+        with running("--config", "other.toml", "worker", "shop:shop", until="worker-shop is up") as worker:
+            assert fog("--config", "other.toml", "submit", "--service", "shop:shop", task) == f"{worker.pid}\n"
+            worker.terminate()
+            assert "in memory" not in worker.stderr.read()
+
+
+def test_up_runs_on_a_read_only_root(monkeypatch: pytest.MonkeyPatch):
+    script = """set -e; mount --bind data data
+        for path in / /tmp /var/tmp .; do mount -o remount,bind,ro "$(stat -c %m $path)"; done; exec "$@" """
+    container = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh"]
+    Path("data").mkdir()
+    if not shutil.which("unshare") or subprocess.run([*container, "true"], capture_output=True).returncode:
+        skip_or_fail(ServiceUnavailable("this user cannot create a mount namespace"))
+    Path("jobs.py").write_text("import fogactors\n@fogactors.task(process=True)\ndef answer() -> int: return 42")
+    monkeypatch.setenv("FOGACTORS_CONSOLE__PORT", str(free_port()))
+    command = [*container, sys.executable, "-m", "fogactors", "up", "--data", "data", "-i", "jobs"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as up:
+        try:
+            wait_line(up, "(Read-only file system); set FOGACTORS_URL")
+            wait_line(up, "up is up")
+            monkeypatch.setenv("FOGACTORS_URL", saved_url())
+            assert fog("submit", "jobs.answer", "-i", "jobs") == "42\n"
+        finally:
+            up.terminate()
+            up.communicate(timeout=30)
+    assert up.returncode == 0
+
+
+@pytest.mark.asyncio
+async def test_clients_may_exceed_the_soft_descriptor_limit():
+    command = ["sh", "-c", 'ulimit -Sn 64; exec "$@"', "sh", sys.executable, "-m", "fogactors", "up", "--data", "data"]
+    async with await anyio.open_process(command) as up, AsyncExitStack() as stack:
+        stack.callback(up.kill)
+        await BufferedByteReceiveStream(up.stderr).receive_until(b"up is up", 65_536)
+        for number in range(80):
+            await stack.enter_async_context(Session.open(saved_url(), f"client-{number}"))

@@ -1,0 +1,96 @@
+"""Check what `fogactors doctor` calls a finding. That it sees real ones is in tests/integration/test_doctor.py."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from fogactors.bus.management import Difference
+from fogactors.config.settings import load
+from fogactors.ops.doctor import Setup, findings_of
+from tests.ops.test_problems import WELL
+
+SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_COORD__URL": "redis://r"}, default_ok=True)
+GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", keeps=True, sync="always"))
+
+
+def told(**changed) -> list[str]:
+    """Return what was found, and what to do about it."""
+    setup = replace(Setup(settings=SETTINGS, facts=GOOD), **changed)
+    return [f"{finding.what} > {finding.todo}" for finding in findings_of(setup)]
+
+
+def with_store(**changed) -> list[str]:
+    return told(facts=replace(GOOD, store=replace(GOOD.store, **changed)))
+
+
+def test_good_settings_have_no_finding():
+    assert told() == []
+
+
+def test_a_history_that_could_fill_redis_is_a_finding():
+    [line] = with_store(max_mb=100.0)
+    assert "> set [history] max_mb = 50" in line
+
+
+def test_what_is_unknown_is_no_finding():
+    assert with_store(eviction=None, keeps=None, sync=None) == []
+
+
+@pytest.mark.parametrize(
+    ("changed", "command"),
+    [
+        ({"eviction": "allkeys-lru"}, "redis-cli CONFIG SET maxmemory-policy noeviction"),
+        ({"keeps": False, "sync": "everysec"}, "redis-cli CONFIG SET appendonly yes"),
+        ({"sync": "everysec"}, "redis-cli CONFIG SET appendfsync always"),
+    ],
+)
+def test_a_redis_that_may_lose_data_is_told_with_the_command(changed, command):
+    [line] = with_store(**changed)
+    assert f" > {command} " in line
+
+
+@pytest.mark.parametrize(
+    ("version", "is_known"), [("3.13.7", False), ("4.0.5", True), ("4.3.6", True), ("4.4.0", False)]
+)
+def test_a_version_that_was_not_tested_is_told(version, is_known):
+    broker = replace(WELL.broker, kind=f"RabbitMQ {version}")
+    assert (told(facts=replace(GOOD, broker=broker)) == []) == is_known
+
+
+def test_priority_levels_need_a_newer_broker(tmp_path):
+    file = tmp_path / "actors.toml"
+    file.write_text('[queues.jobs]\npriority = "levels"\n')
+    broker = replace(WELL.broker, kind="RabbitMQ 4.2.1")
+    [line] = told(settings=load(file, {}, default_ok=False), facts=replace(GOOD, broker=broker))
+    assert "jobs" in line
+
+
+def test_a_broker_that_takes_tasks_back_too_early_is_told_with_both_times():
+    [line] = told(differences=(Difference("policy fog.tasks.normal consumer-timeout", "1800000", "900000"),))
+    assert line == (
+        "the broker waits 900 s for a task, and [bus] consumer_timeout_s is 1800 > fogactors topology apply"
+    )
+
+
+def test_an_operator_policy_is_told_apart_from_other_differences():
+    theirs = Difference("max-length in force for queue a", "9", "2", "the operator policy x says so: ask for a change")
+    ours = Difference("queue b", "quorum", "none")
+    found = told(differences=(ours, theirs))
+    assert [line.partition(":")[0] for line in found] == [
+        "an operator policy changes 1 limit of our queues",
+        "1 difference between the settings and the broker",
+    ]
+
+
+def test_a_user_with_too_few_permissions_is_told_with_the_command():
+    everything = {"configure": ".*", "write": ".*", "read": ".*"}
+    rights = ({"user": "submitter", **everything, "write": "^$"}, {"user": "reaper", **everything})
+    [line] = told(rights=rights)
+    assert line.startswith("the broker's user submitter has other permissions than [users] says: write > ")
+    assert " > rabbitmqctl set_permissions -p /fog submitter '^(ctl" in line
+
+
+def test_doctor_reports_a_container_smaller_than_its_largest_tier():
+    [line] = told(limit_mb=600)
+    assert line.endswith(" > docker update --memory 1216m CONTAINER")

@@ -1,0 +1,126 @@
+"""All of `Service`, as an application uses it. tests/service/test_types.py has type checkers read it: they must refuse the
+lines marked `# refused`, and no other."""
+
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from typing import Any, assert_type
+
+from fogactors import Context, Event, Handle, Outcome, Service, chain, gather, use
+from fogactors.messages import TaskResult
+
+shop = Service("shop")
+
+
+@dataclass
+class Order:
+    name: str
+    cents: int
+
+
+@dataclass
+class Receipt:
+    text: str
+
+
+@shop.resource
+async def prices() -> AsyncIterator[dict[str, float]]:
+    yield {"pla": 0.02}
+
+
+@shop.resource
+def ledger() -> Iterator[list[str]]:
+    yield []
+
+
+@shop.task(tier="heavy", priority="high", retry=5, time_limit=60)
+async def charge(order: Order, ctx: Context = Context(), lines: list[str] = use(ledger)) -> Receipt:
+    ctx.progress(0.5, "authorised")
+    lines.append(order.name)
+    await mail.submit(order.name)
+    return Receipt(f"{order.name} paid")
+
+
+@shop.task
+def mail(name: str) -> int:
+    return len(name)
+
+
+@shop.on("order.*.paid")
+async def audit(event: Event[Order]) -> None:
+    assert_type(event.data, Order)
+
+
+@shop.on("order.#", group="mail")
+def note(event: Event[Order], table: dict[str, float] = use(prices)) -> None: ...
+
+
+@shop.rpc
+async def estimate(grams: float, table: dict[str, float] = use(prices)) -> float:
+    return grams * table["pla"]
+
+
+@shop.rpc(name="version", concurrency=5)
+def get_version() -> str:
+    return "1.2"
+
+
+async def main() -> None:
+    order = Order("order-7", 1250)
+    async with shop:
+        handle = await charge.submit(order)
+        assert_type(handle, Handle[Receipt])
+        assert_type(await handle.result(timeout=10), Receipt)
+        assert_type(await handle.outcome(timeout=10), TaskResult)
+        assert_type(await (await mail.submit("a")).result(timeout=10), int)
+        later = charge.options(delay_s=60, idempotency_key="order-7", priority="low")
+        assert_type(await later.submit(order=order), Handle[Receipt])
+        assert_type(await shop.submit(mail, name="a"), Handle[int])
+        handles = await shop.submit_many(charge.call(each) for each in [order])
+        assert_type(handles, list[Handle[Receipt]])
+        async for status in handle.progress():
+            assert_type(status.progress, float | None)
+        await handle.cancel()
+        number = await shop.handle("9f2c").result(timeout=10, returns=int)
+        assert_type(number, int)
+        assert_type(await shop.publish("order.7.paid", order), Event[Any])
+        assert_type(await estimate.call(grams=125.5), float)
+        assert_type(await estimate.options(timeout=2).call(125.5), float)
+        assert_type(await get_version.call(), str)
+    assert_type(await charge(order), Receipt)
+    assert_type(mail("a"), int)
+    assert_type(await estimate(1.0, table={}), float)
+    assert_type(get_version(), str)
+
+
+def without_await() -> None:
+    order = Order("order-7", 1250)
+    with shop.blocking as service:
+        assert_type(service.submit(charge, order).result(timeout=10), Receipt)
+        assert_type(service.submit(mail, "a").result(timeout=10), int)
+        assert_type(service.submit_many(mail.call(name) for name in "ab")[0].result(timeout=10), int)
+        assert_type(service.call(estimate, grams=125.5), float)
+        assert_type(service.call(get_version), str)
+
+
+async def flows(order: Order) -> None:
+    assert_type(await (await chain(mail.call("a"), charge.call(order)).submit()).result(timeout=10), Receipt)
+    assert_type(await (await shop.submit(gather([mail.call("a")]))).result(timeout=10), list[int])
+    assert_type(shop.blocking.submit(gather([mail], errors="return")).result(timeout=10), list[Outcome[int]])
+    assert_type(shop.blocking.submit(gather([mail, charge], into=charge)).result(timeout=10), Receipt)
+
+
+async def mistakes() -> None:
+    await charge.submit("order-7")  # refused
+    await charge.submit()  # refused
+    await charge.submit(order=Order("a", 1), cents=1)  # refused
+    await shop.submit(mail, 7)  # refused
+    await shop.submit_many([mail.call(7)])  # refused
+    await charge.options(priority="urgent").submit(Order("a", 1))  # refused
+    await estimate.call("many")  # refused
+    await estimate.call(125.5, material="pla")  # refused
+    shop.blocking.submit(mail, 7)  # refused
+    shop.blocking.call(estimate, "many")  # refused
+
+
+@shop.task(tier="heavy", priority="urgent")  # refused
+def print_it() -> None: ...

@@ -1,0 +1,166 @@
+"""Run each contract test with every implementation of `Coord` in `HARNESSES`."""
+
+import os
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager
+from secrets import token_urlsafe
+from urllib.parse import urlsplit
+
+import anyio
+import anyio.to_thread
+import pytest
+import pytest_asyncio
+import redis
+from anyio.from_thread import start_blocking_portal
+
+from fogactors.bus.embedded.server import serve
+from fogactors.messaging.embedded import embedded_broker
+from fogactors.messaging.session import Session
+from fogactors.messaging.store_client import ServedCoord
+from fogactors.messaging.store_server import serving_store
+from fogactors.store import Coord, MemoryCoord, MemoryStore
+from fogactors.store.client import RedisCoord
+from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
+from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail
+from tests.store.walled import AclRedis
+
+
+class MemoryHarness:
+    """Clients of one store in memory. Its time passes only by `advance`."""
+
+    def __init__(self) -> None:
+        self.now = 1000.0
+        self.store = MemoryStore(lambda: self.now)
+
+    def client(self) -> Coord:
+        return MemoryCoord(self.store)
+
+    async def advance(self, seconds: float) -> None:
+        """Let the store's time pass; on Redis, by waiting."""
+        self.now += seconds
+
+    async def wipe(self) -> None:
+        """Delete everything."""
+        for what in ("results", "leases", "beats", "broker_beats", "claims", "cancelled", "attempts"):
+            self.store.expire_now(what)
+        self.store.letters.wipe()
+
+
+class RedisHarness:
+    """Clients of a real Redis, which is emptied before each test.
+
+    They log in with the roles that are not administrators, so a test fails if the ACL lacks a command of a script.
+    """
+
+    def __init__(self) -> None:
+        self.url = service_url("FOGACTORS_TEST_REDIS_URL")
+        self._flush()
+        roles = tuple(role for role in ACCESS_ROLES if "admin" not in role)
+        self._user = User(f"contract-{os.getpid()}", roles, password=token_urlsafe())
+        # Tests also name leases, groups and channels outside `fog:` and `rabbitmq:`.
+        extra = ("(~[^fr]* &[^f]* +@all)", "(~* +evalsha)")
+        with redis.Redis.from_url(self.url) as client:
+            client.execute_command("ACL SETUSER", self._user.name, *redis_rules(self._user).split(), *extra)
+
+    def close(self) -> None:
+        with redis.Redis.from_url(self.url) as client:
+            client.acl_deluser(self._user.name)
+
+    def _flush(self) -> None:
+        with redis.Redis.from_url(self.url) as client:
+            client.flushdb()
+
+    def client(self) -> Coord:
+        url = urlsplit(self.url)
+        netloc = f"{self._user.name}:{self._user.password}@{url.netloc.rpartition('@')[2]}"
+        return RedisCoord(url._replace(netloc=netloc).geturl())
+
+    async def advance(self, seconds: float) -> None:
+        await anyio.sleep(seconds)
+
+    async def wipe(self) -> None:
+        await anyio.to_thread.run_sync(self._flush)
+
+
+class ServedHarness(MemoryHarness):
+    """Clients of a store that another thread serves, with its broker, as `fogactors up` does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._ends = ExitStack()
+        self._portal = self._ends.enter_context(start_blocking_portal())
+        self._url = self._ends.enter_context(self._portal.wrap_async_context_manager(self._serve()))
+
+    @asynccontextmanager
+    async def _serve(self) -> AsyncIterator[str]:
+        broker = embedded_broker()
+        async with (
+            Session.open("memory://", "store") as session,
+            serve(broker, password="secret") as (host, port),
+            serving_store(session, self.store),
+        ):
+            yield f"amqp://user:secret@{host}:{port}"
+
+    def client(self) -> Coord:
+        return ServedCoord(self._url)
+
+    async def wipe(self) -> None:
+        await anyio.to_thread.run_sync(self._portal.call, super().wipe)
+
+    def close(self) -> None:
+        self._ends.close()
+
+
+HARNESSES = {"memory": MemoryHarness, "served": ServedHarness, "redis": RedisHarness}
+
+
+@pytest.fixture(params=["memory", "served", pytest.param("redis", marks=pytest.mark.services)])
+def harness(request):
+    made = HARNESSES[request.param]()
+    yield made
+    if isinstance(made, ServedHarness | RedisHarness):
+        made.close()
+
+
+@pytest_asyncio.fixture
+async def coord(harness) -> AsyncIterator[Coord]:
+    client = harness.client()
+    yield client
+    await client.close()
+
+
+@pytest_asyncio.fixture
+async def other(harness) -> AsyncIterator[Coord]:
+    """Another client of the same store."""
+    client = harness.client()
+    yield client
+    await client.close()
+
+
+USERS = {
+    "results": "on >secret ~fog:result:* ~fog:attempt:* resetchannels +@all",
+    "other": "on >secret ~other:* &other:* +@all",
+}
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[RedisServer]:
+    """A Redis that the test may kill."""
+    redis = RedisServer(users=USERS)
+    try:
+        anyio.run(redis.start)
+    except ServiceUnavailable as error:
+        skip_or_fail(error)
+    yield redis
+    anyio.run(redis.stop, 0)
+
+
+@pytest.fixture(scope="module")
+def walled() -> Iterator[AclRedis]:
+    server = AclRedis({role: User(role, (role,), (), token_urlsafe(12)) for role in ACCESS_ROLES})
+    try:
+        anyio.run(server.start)
+    except ServiceUnavailable as error:
+        skip_or_fail(error)
+    yield server
+    anyio.run(server.stop, 0)

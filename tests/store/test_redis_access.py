@@ -1,0 +1,198 @@
+"""Check the permissions of each role in a Redis with our ACL file."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+
+import anyio
+import anyio.to_thread
+import pytest
+import redis.asyncio
+
+from fogactors.errors import CoordRefused
+from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.roles.sentinel.incarnation import incarnation_key
+from fogactors.store import (
+    CLUSTER_MASTER,
+    CLUSTER_MEMBERS,
+    CLUSTER_STOPPING,
+    AttemptStart,
+    Lease,
+    ParkedLetter,
+    done_channel,
+)
+from fogactors.store.client import RedisCoord
+from fogactors.store.limits import Permit
+from fogactors.wire.access import ACCESS_ROLES
+from tests.store import test_contract_flows as flows
+from tests.store.beats import write_beat, write_broker_beat
+from tests.store.far import client
+from tests.store.walled import AclRedis
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+
+AT = datetime(2026, 1, 1, tzinfo=UTC)
+BEAT = Beat(node="n1", role="heartbeat", at=AT)
+LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
+FATE = DeadLetterFate(id="a", state="replayed", at=AT)
+RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
+CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
+PERMIT = Permit("k", "fog:limit:shop", "ticket", "holder", 1, 0.0, 1.0)
+NODE = "rabbit@rabbitmq1"
+EVENTS = "fog:cluster:events"
+INCARNATION = incarnation_key(NODE)
+
+BEATS = {"beat", "beats", "check_writable"}
+ENDS = {"record", "result", "notify_done", "flow"}
+LETTERS = {"position", "mark", "get", "scan"}
+REAPS = LETTERS | {"apply", "sweep", "due_flows"}
+RUNS = ENDS | {
+    *("begin", "release_start", "cancelled", "paused", "put_step"),
+    *("acquire_permit", "renew_permit", "release_permit", "listen_limits"),
+}
+SUBMITS = ENDS | {"cancel", "listen_done", "get", "claim", "confirm"}
+LOOKS = {"holder", "holder_stopping"}
+OPERATES = SUBMITS | LETTERS | LOOKS | {"cancelled", "paused", "pause", "listen_events"}
+CLUSTER = LOOKS | {
+    *("acquire", "acquire_stopping", "renew", "release", "cluster_join", "cluster_members", "expire_members"),
+    *("broker_beat", "incarnation", "incarnation_join", "incarnation_leave", "notify_events"),
+}
+
+MAY = {
+    "tier-executor": BEATS | RUNS,
+    "dlq-reaper": BEATS | ENDS | REAPS,
+    "metrics-sink": BEATS,
+    "node-sentinel": BEATS | CLUSTER,
+    "heartbeat": BEATS,
+    "submitter": SUBMITS,
+    "task-submitter": SUBMITS,
+    "task-worker": BEATS | RUNS | {"cancel", "listen_done"},
+    "event-publisher": set(),
+    "event-subscriber": {"claim", "confirm"},
+    "rpc-caller": set(),
+    "rpc-server": set(),
+    "operator": BEATS | OPERATES,
+    "admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
+    "redis-admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
+}
+WORKERS, READERS = ("tier-executor", "task-worker"), ("operator", "admin", "redis-admin")
+for operation, roles in {
+    "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
+    "history_limit": ("dlq-reaper", "admin", "redis-admin"),
+    "history_read": READERS,
+    "swap_schedule": (*READERS, "task-submitter", "task-worker"),
+}.items():
+    MAY |= {role: MAY[role] | {operation} for role in roles}
+
+
+def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
+    lease = Lease(CLUSTER_MASTER, NODE, 1, 600)
+
+    async def listen(channel: str) -> None:
+        async with coord.listen(channel):
+            pass
+
+    async def scan() -> None:
+        async for _ in coord.letters.scan():
+            pass
+
+    async def flow() -> None:
+        await coord.flows.add(flows.HEAD, flows.joined(), 60)
+        while numbers := await flows.take(coord):
+            await coord.flows.confirm(flows.ID, numbers)
+            await coord.record_new([flows.result(number) for number in numbers])
+        assert await flows.states(coord) == ["succeeded"] * 3
+        assert await coord.flows.state(flows.ID)
+        await coord.flows.close(flows.ID, 60)
+
+    return {
+        "flow": flow,
+        "due_flows": lambda: coord.flows.due(1),
+        "paused": lambda: coord.members("fog:paused"),
+        "pause": lambda: coord.join("fog:paused", "work.shop"),
+        "record": lambda: coord.record(RESULT),
+        "result": lambda: coord.result("me-1"),
+        "cancel": lambda: coord.cancel(CANCELLED),
+        "cancelled": coord.cancelled,
+        "release_start": lambda: coord.release_start(AttemptStart("me-3", 0, 1, "m", 0, "n:a")),
+        "begin": lambda: coord.begin(AttemptStart("me-3", 0, 1, "m", 0), ttl_s=60),
+        "claim": lambda: coord.claim("k", "me-1", ttl_s=60),
+        "confirm": lambda: coord.confirm("k", "me-1", ttl_s=60),
+        "notify_done": lambda: coord.notify(done_channel("me-1"), "me-1"),
+        "listen_done": lambda: listen(done_channel("me-1")),
+        "notify_events": lambda: coord.notify(EVENTS, "{}"),
+        "listen_events": lambda: listen(EVENTS),
+        "acquire_permit": lambda: coord.limits.acquire(PERMIT),
+        "renew_permit": lambda: coord.limits.renew(PERMIT),
+        "release_permit": lambda: coord.limits.release(PERMIT, 0.0),
+        "listen_limits": lambda: listen(PERMIT.channel),
+        "put_step": lambda: coord.steps.put("me-1", "charge", "1", 60),
+        "history_append": lambda: coord.history.append(b"chunk"),
+        "history_limit": lambda: coord.history.limit(60, 1),
+        "history_read": lambda: coord.history.read(0),
+        "position": coord.letters.position,
+        "apply": lambda: coord.letters.apply(None, [LETTER], 0),
+        "mark": lambda: coord.letters.mark(FATE),
+        "get": lambda: coord.letters.get("a"),
+        "scan": scan,
+        "swap_schedule": lambda: coord.schedules.swap("shop/report", "", None),
+        "sweep": lambda: coord.letters.sweep(AT.replace(year=2027)),
+        "acquire": lambda: coord.acquire(CLUSTER_MASTER, NODE, 600),
+        "acquire_stopping": lambda: coord.acquire(CLUSTER_STOPPING, NODE, 1),
+        "renew": lambda: coord.renew(lease),
+        "holder": lambda: coord.holder(CLUSTER_MASTER),
+        "holder_stopping": lambda: coord.holder(CLUSTER_STOPPING),
+        "cluster_join": lambda: coord.join(CLUSTER_MEMBERS, NODE),
+        "cluster_members": lambda: coord.members(CLUSTER_MEMBERS),
+        "incarnation": lambda: coord.members(INCARNATION),
+        "incarnation_join": lambda: coord.join(INCARNATION, "1"),
+        "incarnation_leave": lambda: coord.leave(INCARNATION, "1"),
+        "expire_members": lambda: coord.expire_members(lease, 0),
+        "release": lambda: coord.release(lease),
+        "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, coord, NODE, 1),
+        "check_writable": coord.check_writable,
+        "beat": lambda: anyio.to_thread.run_sync(write_beat, coord, BEAT, 1),
+        "beats": coord.beats,
+    }
+
+
+@pytest.mark.parametrize("role", ACCESS_ROLES)
+async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRedis, role: str):
+    # Redis checks only the commands that a script reaches, so each role starts with the same data.
+    async with redis.asyncio.from_url(walled.url) as raw, client(walled.url) as admin:
+        await raw.delete("none", *await raw.keys())
+        await admin.acquire(CLUSTER_MASTER, NODE, 600)
+        await admin.cancel(CANCELLED)
+    async with client(walled.url_of(role)) as coord:
+        await coord.open()
+        allowed: set[str] = set()
+        for name, call in operations(coord).items():
+            try:
+                await call()
+            except CoordRefused:
+                continue
+            allowed.add(name)
+        assert allowed == MAY[role]
+
+
+async def test_a_missing_name_or_a_wrong_password_is_refused(walled: AclRedis):
+    for login in ("", f":{walled.password}@", "default:x@", "operator:wrong@"):
+        async with client(f"redis://{login}127.0.0.1:{walled.port}/0") as coord:
+            with pytest.raises(CoordRefused):
+                await coord.open()
+
+
+async def test_the_redis_admin_may_save_and_list_clients(walled: AclRedis):
+    async with redis.asyncio.from_url(walled.url_of("redis-admin")) as raw:
+        assert (await raw.info("server"))["redis_version"]
+        assert await raw.client_list()
+        assert await raw.bgrewriteaof()
+        assert await raw.bgsave(schedule=True)
+
+
+async def test_scripts_cannot_use_the_keys_of_other_roles(walled: AclRedis):
+    async with redis.asyncio.from_url(walled.url_of("tier-executor")) as raw:
+        for key in ("rabbitmq:cluster:master", "fog:once:k", "fog:dlq:letters", "other"):
+            with pytest.raises(redis.exceptions.ResponseError, match="ACL failure"):
+                await raw.register_script("return redis.call('GET', ARGV[1])")(args=[key])

@@ -1,0 +1,43 @@
+"""Restart a Redis that has our ACL file."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from secrets import token_urlsafe
+
+import anyio
+import pytest
+
+from fogactors.messages import TaskResult
+from fogactors.store import AttemptStart
+from fogactors.wire.access import User
+from tests.services import ServiceUnavailable, skip_or_fail
+from tests.store.far import client
+from tests.store.walled import AclRedis
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+AT = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+async def test_writes_of_scripts_survive_a_restart() -> None:
+    """Redis reads writes of scripts back as its default user, and skips them if that user lacks the permissions."""
+    executor = User("worker1", ("tier-executor",), (), token_urlsafe(12))
+    results = [TaskResult(task_id=f"me-{number}", name="t", state="succeeded", finished=AT) for number in range(20)]
+    server = AclRedis({"executor": executor})
+    try:
+        await server.start()
+    except ServiceUnavailable as error:
+        skip_or_fail(error)
+    try:
+        async with client(server.url_of("executor")) as coord:
+            for each in results:
+                assert await coord.begin(AttemptStart(each.task_id, 0, 1, "mark", 0), ttl_s=60)
+                await coord.record(each)
+        await server.kill9()
+        await server.start()
+        async with client(server.url_of("executor")) as coord:
+            assert [await coord.result(each.task_id) for each in results] == results
+        assert "NOPERM" not in server.log_path.read_text()
+    finally:
+        with anyio.CancelScope(shield=True):
+            await server.stop(0)
