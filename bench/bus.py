@@ -40,8 +40,8 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, ChildSpec
 from fogactors.messages import PRIORITIES, Task
 from fogactors.runtime.boot import GC_AFTER
-from fogactors.store import Coord, MemoryCoord, MemoryStore
-from fogactors.store.client import RedisCoord
+from fogactors.store import Keyspace, MemoryStore, Store
+from fogactors.store.client import RedisStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -95,7 +95,7 @@ class Rivals:
     plain: aio_pika.abc.AbstractConnection
     channel: aio_pika.abc.AbstractChannel
     exchange: aio_pika.abc.AbstractExchange
-    coords: dict[str, Coord]
+    stores: dict[str, Store]
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,7 @@ async def publish_round(rivals: Rivals, who: str, count: int, at_a_time: int) ->
             for _ in range(at_a_time):
                 group.create_task({PLAIN: plain, "submit": submit}.get(who, ours)())
 
-    async with Submitter(rivals.bus, rivals.coords["executor, Redis"], TIERS) as submitter:
+    async with Submitter(rivals.bus, rivals.stores["executor, Redis"], TIERS) as submitter:
         figure = await measure(work, count)
     assert await rivals.bus.purge(QUEUE) == count
     return figure
@@ -160,7 +160,7 @@ async def drain_round(rivals: Rivals, who: str, count: int) -> Figure:
     elif who == "bus":
         figure = await drain_bus(rivals.bus, count)
     else:
-        figure = await drain_executor(rivals.bus, rivals.coords[who], count, feed=who == FED)
+        figure = await drain_executor(rivals.bus, rivals.stores[who], count, feed=who == FED)
         assert await rivals.bus.purge(FEED) == (count if who == FED else 0)
     # Not 0: on a busy machine the last acks before a channel closes were seen to be lost, with plain aio-pika too.
     back = await rivals.bus.purge(QUEUE)
@@ -219,7 +219,7 @@ async def drain_bus(bus: AmqpBus, count: int) -> Figure:
     return figure
 
 
-async def drain_executor(bus: AmqpBus, coord: Coord, count: int, *, feed: bool, history: bool = True) -> Figure:
+async def drain_executor(bus: AmqpBus, store: Store, count: int, *, feed: bool, history: bool = True) -> Figure:
     config = ExecutorConfig(
         node="bench",
         tier=TIER,
@@ -236,7 +236,7 @@ async def drain_executor(bus: AmqpBus, coord: Coord, count: int, *, feed: bool, 
             await system.start(
                 ChildSpec(
                     id="executor",
-                    factory=lambda: TierExecutor(config, bus, coord, registry, TIERS, lambda: ProcessPool(1)),
+                    factory=lambda: TierExecutor(config, bus, store, registry, TIERS, lambda: ProcessPool(1)),
                     shutdown_s=10,
                 )
             )
@@ -257,7 +257,7 @@ async def bench(amqp_url: str, redis_url: str, rounds: int, count: int) -> dict[
             for who in (PLAIN, "bus", "submit"):
                 name = (f"publish, {at_a_time} at a time", who)
                 runs[name] = lambda who=who, few=few, n=at_a_time: publish_round(rivals, who, few, n)
-        for who in (PLAIN, "bus", *rivals.coords):
+        for who in (PLAIN, "bus", *rivals.stores):
             runs["drain", who] = lambda who=who: drain_round(rivals, who, count)
         figures: dict[tuple[str, str], list[Figure]] = {name: [] for name in runs}
         for _ in range(rounds):
@@ -282,15 +282,15 @@ def report(figures: dict[tuple[str, str], list[Figure]]) -> dict[str, dict[str, 
 
 @asynccontextmanager
 async def rivals_at(amqp_url: str, redis_url: str) -> AsyncGenerator[Rivals]:
-    bus, redis, memory = AmqpBus(amqp_url, name="bench"), RedisCoord(redis_url), MemoryCoord(MemoryStore())
+    bus, redis, memory = AmqpBus(amqp_url, name="bench"), RedisStore(redis_url), MemoryStore(Keyspace())
     await bus.open()
     await redis.open()
     plain = await aio_pika.connect(amqp_url)
     channel = await plain.channel()
     try:
         await bus.declare(TOPOLOGY)
-        coords = {"executor, memory store": memory, "executor, Redis": redis, FED: redis, THREADS: redis}
-        yield Rivals(bus, plain, channel, await channel.get_exchange(TASKS, ensure=False), coords)
+        stores = {"executor, memory store": memory, "executor, Redis": redis, FED: redis, THREADS: redis}
+        yield Rivals(bus, plain, channel, await channel.get_exchange(TASKS, ensure=False), stores)
     finally:
         for queue in TOPOLOGY.queues:
             await channel.queue_delete(queue.name)

@@ -54,7 +54,7 @@ def cpu_s(worker: psutil.Process) -> float:
 def start_services(stack: ExitStack) -> Callable[[], int]:
     """Point the environment at a broker and a store. Return a function that gives the store's peak memory."""
     if store := os.environ.get("FOGACTORS_TEST_REDIS_URL"):
-        os.environ["FOGACTORS_COORD__URL"] = store
+        os.environ["FOGACTORS_STORE__URL"] = store
         os.environ["FOGACTORS_BUS__URL"] = os.environ["FOGACTORS_TEST_AMQP_URL"]
         os.environ["FOGACTORS_BUS__MANAGEMENT_URL"] = os.environ["FOGACTORS_TEST_MANAGEMENT_URL"]
         subprocess.run([sys.executable, "-m", "fogactors", "topology", "apply"], check=True, stdout=subprocess.DEVNULL)

@@ -27,7 +27,7 @@ async def main(rounds: int) -> None:
         for number in range(rounds):
             for history in (True, False) if number % 2 else (False, True):
                 await fill(rivals, TASKS, NOOP)
-                redis = rivals.coords["executor, Redis"]
+                redis = rivals.stores["executor, Redis"]
                 figure = await drain_executor(rivals.bus, redis, TASKS, feed=False, history=history)
                 cpu_us[history].append(figure.cpu_us)
                 await rivals.bus.purge(QUEUE)

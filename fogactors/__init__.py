@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.client.submitter import Submitter
-    from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.context import Context
     from fogactors.tasks.flows.define import Flow, chain, gather
     from fogactors.tasks.flows.handle import FlowHandle
@@ -49,7 +49,7 @@ __all__ = [
     "Service",
     "Skip",
     "Submitter",
-    "Whereabouts",
+    "TaskStatus",
     "task",
     "use",
     # flows
@@ -101,7 +101,7 @@ _HOME = {
     "Submitter": "tasks.client.submitter",
     "SupervisorSpec": "core",
     "TaskQueue": "messaging.taskqueue",
-    "Whereabouts": "tasks.client.tracker",
+    "TaskStatus": "tasks.client.tracker",
     "chain": "tasks.flows.define",
     "gather": "tasks.flows.define",
     "task": "tasks.task",

@@ -132,19 +132,19 @@ class AccessRefused(BusError):
 # -- coordination
 
 
-class CoordError(FogError):
+class StoreError(FogError):
     """Coordination failed."""
 
 
-class CoordUnavailable(CoordError):
-    """The coordination store cannot be reached or takes no writes."""
+class StoreUnavailable(StoreError):
+    """The store cannot be reached or takes no writes."""
 
 
-class CoordRefused(CoordError, ConfigError):
-    """The coordination store refuses these credentials or this operation."""
+class StoreRejected(StoreError, ConfigError):
+    """The store refuses these credentials or this operation."""
 
 
-class LeaseLost(CoordError):
+class LeaseLost(StoreError):
     """The lease is held by another, or it has run out."""
 
 

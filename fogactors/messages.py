@@ -88,11 +88,11 @@ class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
 
 class Task(Struct, kw_only=True, omit_defaults=True):
-    """Work to do. `id` is `<submitter>-<n>` (see `fogactors.tasks.client.submitter`) or whatever a foreign client chose.
+    """Work to do. `id` is `<submitter>-<n>` (see `fogactors.Submitter`) or whatever a foreign client chose.
 
     `attempt` counts the runs that ended in a failure or are running (first run: 1); `hops` counts republishes;
     `generation` counts replays from the dead letters; `crashes` counts the workers that died of this attempt, up to its
-    last republish: from there on the store of coordination counts anew. `not_before`, `deadline`: points in time by the
+    last republish: from there on the store counts anew. `not_before`, `deadline`: points in time by the
     store's clock. `wait_s`: seconds until it may start, from this publish on, for a reader that does not know the
     store's time. `unknown_s`: seconds that it has waited in delay queues for an executor that can accept it. `level`:
     0 to 10, in a queue of a user's own. `time_limit`: seconds of one attempt. `cpu`: cores, `memory_mb`: MiB, both of

@@ -13,7 +13,7 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.errors import BusError, ConfigError
 from fogactors.journal import NAME, Journal, copy
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from tests.bus.support import Inbox
@@ -222,23 +222,23 @@ async def test_the_file_shrinks_when_its_messages_are_gone(tmp_path):
 async def test_permits_and_steps_survive_a_restart(tmp_path):
     for holder in ("1", "2"):
         async with Life(tmp_path) as life:
-            store = MemoryStore()
-            store.keep(life.journal)
-            coord = MemoryCoord(store)
-            wait = await coord.limits.acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
+            keyspace = Keyspace()
+            keyspace.keep(life.journal)
+            store = MemoryStore(keyspace)
+            wait = await store.limits.acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
             assert (wait is None) == (holder == "1")
-            assert await coord.steps.put("task", "charge", holder, 60) == "1"
+            assert await store.steps.put("task", "charge", holder, 60) == "1"
 
 
 async def test_a_key_that_cannot_be_saved_is_an_error_for_its_caller_alone(tmp_path):
     async with Life(tmp_path) as life:
-        store = MemoryStore()
-        store.keep(life.journal)
-        coord = MemoryCoord(store)
+        keyspace = Keyspace()
+        keyspace.keep(life.journal)
+        store = MemoryStore(keyspace)
         with pytest.raises(UnicodeEncodeError):
-            await coord.claim("caf\udce9.txt", "one", ttl_s=60)
+            await store.claim("caf\udce9.txt", "one", ttl_s=60)
         with anyio.fail_after(5):
-            assert (await coord.claim("cafe.txt", "one", ttl_s=60)).task_id == "one"
+            assert (await store.claim("cafe.txt", "one", ttl_s=60)).task_id == "one"
 
 
 async def test_a_backup_of_a_journal_in_use_has_all_messages(tmp_path):

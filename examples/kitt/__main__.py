@@ -1,7 +1,7 @@
 """All of KITT with one command: `python -m examples.kitt`; one service alone: `python -m examples.kitt audit`.
 
 With the broker inside, all services run in this process. On a RabbitMQ, which `FOGACTORS_BUS__URL`,
-`FOGACTORS_BUS__MANAGEMENT_URL` and `FOGACTORS_COORD__URL` name, each is a process of its own, and the virtual host, the
+`FOGACTORS_BUS__MANAGEMENT_URL` and `FOGACTORS_STORE__URL` name, each is a process of its own, and the virtual host, the
 exchanges, the queues and their limits are made first.
 """
 
@@ -53,7 +53,7 @@ async def brain(settings: Settings) -> None:
         bus = await stack.enter_async_context(EventBus(url, source="brain", exchange=names.EVENTS))
         client = await stack.enter_async_context(RPCClient(url, exchange=names.RPC))
         queue = await stack.enter_async_context(
-            TaskQueue(url, names.RESEARCH, exchange=names.TASKS, declared=True, store=settings.coord.url)
+            TaskQueue(url, names.RESEARCH, exchange=names.TASKS, declared=True, store=settings.store.url)
         )
         await bus.subscribe("notification.user.told", hear)
         part = fabrication.Part(volume_cm3=125.5, material_id="pla_black_esun")
@@ -92,14 +92,14 @@ async def all_of_it(settings: Settings) -> None:
         names.say(f"topology: {difference}")
     async with AsyncExitStack() as services:
         for name, running in SERVICES.items():
-            inside = running(settings.bus.url, settings.coord.url)
+            inside = running(settings.bus.url, settings.store.url)
             await services.enter_async_context(inside if settings.bus.is_embedded else process(name))
         await brain(settings)
 
 
 async def one(running: Running, settings: Settings) -> None:
     """Run one service until SIGTERM or Ctrl-C."""
-    async with running(settings.bus.url, settings.coord.url):
+    async with running(settings.bus.url, settings.store.url):
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             await anext(aiter(signals))
 

@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, Self, TypeVar, cast, overload
 from fogactors.messages import TaskResult
 from fogactors.store.flows import StepStatus
 from fogactors.tasks.client import handle as tasks
-from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.flows import handle as flows
 
 R = TypeVar("R")
@@ -57,15 +57,15 @@ class Handle(str, Generic[R]):
         """Return how the task ended, as data. `timeout`: seconds."""
         return self._ask(lambda handle: handle.outcome(timeout))
 
-    def status(self) -> Whereabouts:
+    def status(self) -> TaskStatus:
         """Return where the task is, and how far."""
         return self._ask(lambda handle: handle.status())
 
-    def progress(self) -> Generator[Whereabouts]:
+    def progress(self) -> Generator[TaskStatus]:
         """Yield the status now, after each change, and at the end."""
-        updates: AsyncGenerator[Whereabouts] | None = None
+        updates: AsyncGenerator[TaskStatus] | None = None
 
-        async def following(handle: tasks.Handle[R]) -> Whereabouts | None:
+        async def following(handle: tasks.Handle[R]) -> TaskStatus | None:
             nonlocal updates
             updates = updates or handle.progress()
             return await anext(updates, None)

@@ -19,7 +19,7 @@ from fogactors.cluster.plan import View, why_not_recover
 from fogactors.cluster.server import environment
 from fogactors.config.cluster import cluster_config
 from fogactors.config.settings import Settings
-from fogactors.errors import ConfigError, CoordError
+from fogactors.errors import ConfigError, StoreError
 from fogactors.roles.sentinel.former import blank_lease
 from fogactors.runtime.reach import open_store
 
@@ -90,9 +90,9 @@ async def _look(settings: Settings, config: ClusterConfig, data: DataDir, given_
         members = frozenset[str]()
     peers = await look_at(ctl, config.peers, config.epmd_port)
     try:
-        async with open_store(settings, "recover") as coord:
-            blank = {peer.name for peer in peers if await coord.holder(blank_lease(peer.name)) == peer.name}
-    except CoordError:  # Redis may be lost as well; then --lost says it
+        async with open_store(settings, "recover") as store:
+            blank = {peer.name for peer in peers if await store.holder(blank_lease(peer.name)) == peer.name}
+    except StoreError:  # Redis may be lost as well; then --lost says it
         blank = set[str]()
     return View(
         node=config.node,

@@ -52,7 +52,7 @@ def load_settings(
 
     Args:
         imports: More modules of tasks.
-        urls: `bus` and `coord` to their URLs from the command line.
+        urls: `bus` and `store` to their URLs from the command line.
         is_client: whether to use the broker that `FOGACTORS_URL` names.
     """
     env = with_urls(os.environ, **(urls or {}))

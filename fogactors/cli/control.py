@@ -8,11 +8,11 @@ import anyio
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
-from fogactors.errors import BusError, ConfigError, CoordError
+from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.runtime.reach import ANSWER_S, command_roles, open_bus, open_store, tracking
-from fogactors.tasks.client.tracker import Cancellation, Tracker, Whereabouts
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import CommandClient
 
 EXIT_NOBODY: Final = 1
@@ -77,8 +77,8 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
     names = [each.name for each in (await read_queues(settings, patterns)).queues if each.has_tasks]
     if not names:
         raise ConfigError(f"there is no task queue {' or '.join(patterns)}; `fogactors queues --all` lists the queues")
-    async with open_store(settings, "pause") as coord, open_bus(settings, "pause") as bus:
-        await set_paused(coord, CommandClient(bus), names, paused=paused)
+    async with open_store(settings, "pause") as store, open_bus(settings, "pause") as bus:
+        await set_paused(store, CommandClient(bus), names, paused=paused)
     if json:
         print_json({done: names})
     else:
@@ -136,7 +136,7 @@ async def cancel(
         async with limit:
             try:
                 found[id_] = await tracker.cancel(id_)
-            except (BusError, CoordError) as error:  # the other tasks are cancelled all the same
+            except (BusError, StoreError) as error:  # the other tasks are cancelled all the same
                 errors.append(error)
 
     async with tracking(remote_settings()) as tracker, anyio.create_task_group() as tasks:
@@ -175,7 +175,7 @@ async def where(
     return 0
 
 
-def _found(each: Whereabouts) -> str:
+def _found(each: TaskStatus) -> str:
     name = f", {each.name}" if each.name else ""
     worker = f" on {each.worker}" if each.worker else ""
     since = f" since {each.since.isoformat(timespec='seconds')}" if each.since else ""

@@ -65,7 +65,7 @@ def demo(
     """Run three tasks for each file of a folder, in the light, medium and heavy tiers.
 
     Exits 1 when a task was lost or not run. A failed task has a result, so it is not lost."""
-    settings = checked_settings(urls={"bus": amqp, "coord": redis})
+    settings = checked_settings(urls={"bus": amqp, "store": redis})
     if not workers and settings.bus.is_embedded:
         raise ConfigError("--no-workers needs executors that run at a RabbitMQ; name it with --amqp")
     found = scan(path, limit=limit, leave_out=() if out is None else (out.resolve(),))

@@ -43,7 +43,7 @@ from fogactors.runtime.boot import Stopping
 from fogactors.runtime.connect import role_body
 from fogactors.runtime.reach import open_bus, open_store
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.registry import default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode
@@ -95,14 +95,14 @@ async def list_(
     Warns when no dlq-reaper keeps the list up to date."""
     chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     settings = remote_settings()
-    async with open_store(settings, "dlq") as coord:
-        found = await _print_found(coord, chosen, json)
+    async with open_store(settings, "dlq") as store:
+        found = await _print_found(store, chosen, json)
         if not found and not json:
             say("no dead letters here")
         try:
             with anyio.fail_after(LAG_S):
                 async with open_bus(settings, "dlq") as bus:
-                    await _warn_of_lag(Operator(bus, coord))
+                    await _warn_of_lag(Operator(bus, store))
         except (BusError, TimeoutError) as error:  # the list is printed, but may lack the newest letters
             say(f"cannot ask the broker whether dlq-reaper brings this list up to date: {str(error) or 'no answer'}")
     return 0
@@ -136,7 +136,7 @@ async def show(
         if json:
             print_json(as_json(entry, letter, past))
         else:
-            print_letter(entry, letter, past, operator.coord.clock.now())
+            print_letter(entry, letter, past, operator.store.clock.now())
     return EXIT_FAILED if letter is None else 0
 
 
@@ -308,8 +308,8 @@ async def _operator(
     settings: Settings, *, tell: Callable[[str], None] = say, **options: Any
 ) -> AsyncGenerator[Operator]:
     """Connect to the broker and Redis. `options` are those of `Operator`."""
-    async with open_store(settings, "dlq") as coord, open_bus(settings, "dlq", role_body(settings)) as bus:
-        yield Operator(bus, coord, publish_timeout_s=settings.bus.publish_timeout_s, tell=tell, **options)
+    async with open_store(settings, "dlq") as store, open_bus(settings, "dlq", role_body(settings)) as bus:
+        yield Operator(bus, store, publish_timeout_s=settings.bus.publish_timeout_s, tell=tell, **options)
 
 
 async def _warn_of_lag(operator: Operator) -> None:
@@ -320,9 +320,9 @@ async def _warn_of_lag(operator: Operator) -> None:
 # -- look
 
 
-async def _print_found(coord: Coord, chosen: Selection, json: bool) -> int:
-    printer, found = JsonArray() if json else LetterTable(coord.clock.now()), 0
-    async for letters in find(coord, chosen):
+async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
+    printer, found = JsonArray() if json else LetterTable(store.clock.now()), 0
+    async for letters in find(store, chosen):
         printer.add(letters)
         found += len(letters)
     printer.end()
@@ -339,9 +339,9 @@ async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes]
 
 
 async def _rehearse(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
-    async with open_store(settings, "dlq") as coord:
-        found = await _print_found(coord, chosen, json)
-        unknown = await missing(coord, chosen)
+    async with open_store(settings, "dlq") as store:
+        found = await _print_found(store, chosen, json)
+        unknown = await missing(store, chosen)
     for error in unknown.values():
         say(error)
     say(f"{found} would be {verb}; nothing was done")
@@ -382,8 +382,8 @@ async def _act(
 async def _count(settings: Settings, chosen: Selection) -> int:
     if chosen.ids:
         return len(set(chosen.ids))
-    async with open_store(settings, "dlq") as coord:
-        return sum([len(letters) async for letters in find(coord, chosen)])
+    async with open_store(settings, "dlq") as store:
+        return sum([len(letters) async for letters in find(store, chosen)])
 
 
 @contextmanager
@@ -458,7 +458,7 @@ async def _store(settings: Settings, entry: ParkedLetter, new: DeadLetter, repla
         now = await operator.get(new.id)
         if (now.state, now.generation, now.revision) != (entry.state, entry.generation, entry.revision):
             raise FogError(f"dead letter {new.id!r} was replayed or edited meanwhile; nothing was changed")
-        await operator.store(new)
+        await operator.append(new)
         if replay:
             await operator.replay_letter(entry, new)
         elif not await operator.wait_indexed(new):

@@ -102,6 +102,6 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
     folder = data or (link.resolve().parent if link else data_directory())
     if not (folder / NAME).is_file():
         raise ConfigError(f"no `fogactors up` runs, and {folder} has no data of one")
-    inside = replace(settings, bus=replace(settings.bus, url=MEMORY), coord=replace(settings.coord, url=MEMORY))
+    inside = replace(settings, bus=replace(settings.bus, url=MEMORY), store=replace(settings.store, url=MEMORY))
     async with Journal.open(folder) as journal, Embedded.open(inside, journal) as services:
-        yield lambda step: take_step(settings, services.broker, services.store, step)
+        yield lambda step: take_step(settings, services.broker, services.keyspace, step)

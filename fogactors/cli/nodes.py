@@ -20,8 +20,8 @@ async def nodes(json: Json = False) -> int:
     """List the running processes, and how full their tiers are.
 
     Exits 1 when there is none."""
-    async with open_store(remote_settings(), "nodes") as coord:
-        beats, now = await coord.beats(), coord.clock.now()
+    async with open_store(remote_settings(), "nodes") as store:
+        beats, now = await store.beats(), store.clock.now()
     if json:
         print_json(beats)
     elif beats:

@@ -29,8 +29,8 @@ async def list_(
 ) -> int:
     """List the schedules with their next and last runs."""
     settings = remote_settings()
-    async with open_store(settings, "schedule") as coord:
-        client = ScheduleClient(coord)
+    async with open_store(settings, "schedule") as store:
+        client = ScheduleClient(store)
         found, now = await client.list(service), await client.now()
     if json:
         print_json(found)
@@ -87,8 +87,8 @@ async def remove(schedule_id: Id, json: Json = False) -> int:
 
 @asynccontextmanager
 async def _connected() -> AsyncGenerator[ScheduleClient]:
-    async with open_store(remote_settings(), "schedule") as coord:
-        yield ScheduleClient(coord)
+    async with open_store(remote_settings(), "schedule") as store:
+        yield ScheduleClient(store)
 
 
 def _print_table(found: list[ScheduleStatus], now: datetime) -> None:

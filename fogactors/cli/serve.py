@@ -105,7 +105,7 @@ def worker(
 ) -> None:
     """Run the tasks, events and calls of a service until SIGTERM or SIGINT, then drain."""
     found = find_service(service)
-    settings = checked_settings(urls={"bus": found.url, "coord": found.store})
+    settings = checked_settings(urls={"bus": found.url, "store": found.store})
     settings = _with_slots(with_discovered(settings, found.name), concurrency)
     _check_reached(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
@@ -178,7 +178,7 @@ def _check_reached(settings: Settings) -> None:
     if settings.bus.is_embedded:
         raise ConfigError(
             "[bus] url is memory://, so nobody could submit a task to this process; start `fogactors up`, or name a "
-            "RabbitMQ by FOGACTORS_BUS__URL and a Redis by FOGACTORS_COORD__URL"
+            "RabbitMQ by FOGACTORS_BUS__URL and a Redis by FOGACTORS_STORE__URL"
         )
 
 
@@ -371,7 +371,7 @@ async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]
     bus, name = program.settings.bus, f"{program.settings.node.name}-{service.name}-events"
     async with (
         Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes) as session,
-        service.serving(session, program.settings.coord.url, unknown_for_s=program.settings.tasks.unknown_for_s),
+        service.serving(session, program.settings.store.url, unknown_for_s=program.settings.tasks.unknown_for_s),
     ):
         yield
         await program.drain()
@@ -389,8 +389,8 @@ async def _reached_by_others(
     services = cast("Embedded", program.services)
     async with (
         Session.open(program.settings.bus.url, "store") as session,
-        serving_store(session, services.store),
-        serving_migration(session, program.settings, services.broker, services.store),
+        serving_store(session, services.keyspace),
+        serving_migration(session, program.settings, services.broker, services.keyspace),
         serving_queues(session, services.broker),
         listening(services.broker, endpoint, [each.name for each in workers]) as url,
     ):

@@ -63,7 +63,7 @@ def submit(
 
     Exits 1 when the task fails."""
     found = find_service(service) if service else None
-    settings = checked_settings(imports, {"bus": found.url, "coord": found.store} if found else None)
+    settings = checked_settings(imports, {"bus": found.url, "store": found.store} if found else None)
     settings = anyio.run(found.discover, settings) if found else with_discovered(settings)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(

@@ -55,7 +55,7 @@ class Peer(Struct, frozen=True, kw_only=True):
     joins: str | None = None
 
 
-class Store(Struct, frozen=True, kw_only=True):
+class StoreView(Struct, frozen=True, kw_only=True):
     """What the store knows.
 
     `master` holds the lease to begin a cluster. `incarnation` is the number of our node's latest data, as Redis or the
@@ -90,7 +90,7 @@ class View(Struct, frozen=True, kw_only=True):
     members: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
     peers: tuple[Peer, ...] = ()
-    store: Store | None = Store()
+    store: StoreView | None = StoreView()
     incarnation: int = 0
     given_up: frozenset[str] | None = None
 

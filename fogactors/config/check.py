@@ -77,19 +77,19 @@ def _backoff(settings: Settings) -> Iterator[Finding]:
 
 
 def _results(settings: Settings) -> Iterator[Finding]:
-    coord, bus = settings.coord, settings.bus
-    if coord.result_ttl_s <= SILENT_CLIENT_S:
+    store, bus = settings.store, settings.bus
+    if store.result_ttl_s <= SILENT_CLIENT_S:
         text = (
-            f"{coord.result_ttl_s} is not more than the {SILENT_CLIENT_S:g} s in which the broker notices a silent "
+            f"{store.result_ttl_s} is not more than the {SILENT_CLIENT_S:g} s in which the broker notices a silent "
             "worker; a task delivered again later would be recorded a second time"
         )
-        yield Finding("warning", "coord.result_ttl_s", text)
-    if coord.result_inline_bytes > bus.max_body_bytes:
+        yield Finding("warning", "store.result_ttl_s", text)
+    if store.result_inline_bytes > bus.max_body_bytes:
         text = (
-            f"{coord.result_inline_bytes} is more than [bus] max_body_bytes = {bus.max_body_bytes}; such a result "
+            f"{store.result_inline_bytes} is more than [bus] max_body_bytes = {bus.max_body_bytes}; such a result "
             "could not be kept on the bus while Redis is unavailable"
         )
-        yield Finding("warning", "coord.result_inline_bytes", text)
+        yield Finding("warning", "store.result_inline_bytes", text)
 
 
 def unimportable(settings: Settings) -> Iterator[Finding]:

@@ -112,7 +112,7 @@ class BusSettings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CoordSettings:
+class StoreSettings:
     url: str = field(default=MEMORY, repr=False)  # it may have a password
     result_ttl_s: Seconds = 900.0
     result_inline_bytes: Count = 65_536
@@ -356,7 +356,7 @@ class Settings:
 
     node: NodeSettings = field(default_factory=NodeSettings)
     bus: BusSettings = BusSettings()
-    coord: CoordSettings = CoordSettings()
+    store: StoreSettings = StoreSettings()
     tls: TlsSettings = TlsSettings()
     tiers: tuple[Tier, ...] = DEFAULT_TIERS
     executor: ExecutorSettings = ExecutorSettings()
@@ -394,7 +394,7 @@ class Settings:
     @property
     def is_unconfigured(self) -> bool:
         """Whether the broker is `memory://` by default, or from a copy of the sample file, rather than by choice."""
-        return self.bus.url == self.coord.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
+        return self.bus.url == self.store.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
 
     def source(self, key: str) -> str:
         """Return where the value of a dotted key comes from."""
@@ -436,10 +436,10 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
     return _with_complete_urls(settings)
 
 
-def with_urls(env: Mapping[str, str], *, bus: str | None = None, coord: str | None = None) -> dict[str, str]:
+def with_urls(env: Mapping[str, str], *, bus: str | None = None, store: str | None = None) -> dict[str, str]:
     """Return the environment with these URLs instead of its own, where they are given."""
     found = dict(env)
-    for table, url in (("BUS", bus), ("COORD", coord)):
+    for table, url in (("BUS", bus), ("STORE", store)):
         if url is not None:
             found.pop(f"FOGACTORS_{table}__URL_FILE", None)
             found[f"FOGACTORS_{table}__URL"] = url
@@ -450,7 +450,7 @@ def _with_url(settings: Settings, url: str) -> Settings:
     """Return settings that use this URL where they name no broker or no store: by default, or in a copy of the sample
     file. `memory://` in a variable or in the code is a choice, and so is `memory://shop`."""
     unnamed: list[str] = []
-    for table, each in (("bus", settings.bus.url), ("coord", settings.coord.url)):
+    for table, each in (("bus", settings.bus.url), ("store", settings.store.url)):
         if each == MEMORY and not settings.source(f"{table}.url").startswith("FOGACTORS_"):
             unnamed.append(table)
         elif each.startswith(MEMORY):
@@ -473,11 +473,11 @@ def _with_complete_urls(settings: Settings) -> Settings:
             url = f"{scheme}://{quote(user.login_name, safe='')}:{quote(user.password, safe='')}@{rest}"
         return with_tls(url, settings.tls)
 
-    bus, coord = settings.bus, settings.coord
+    bus, store = settings.bus, settings.store
     return replace(
         settings,
         bus=replace(bus, url=complete(bus.url), management_url=complete(bus.management_url)),
-        coord=replace(coord, url=complete(coord.url)),
+        store=replace(store, url=complete(store.url)),
     )
 
 
@@ -589,7 +589,7 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
 
 
 def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
-    for table, schemes in (("bus", ("memory", "amqp", "amqps")), ("coord", ("memory", "redis", "rediss", "amqp"))):
+    for table, schemes in (("bus", ("memory", "amqp", "amqps")), ("store", ("memory", "redis", "rediss", "amqp"))):
         url: str = getattr(settings, table).url
         scheme, separator, _ = url.partition("://")
         if not separator:
@@ -599,12 +599,12 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
             yield (f"{table}.url",), f'scheme "{scheme}" is not supported; supported: {", ".join(schemes)}'
         elif problem := _url_problem(url):
             yield (f"{table}.url",), problem
-    if settings.bus.is_embedded != settings.coord.url.startswith("memory:"):
+    if settings.bus.is_embedded != settings.store.url.startswith("memory:"):
         text = (
-            "[bus] url and [coord] url must both be memory:// or neither; "
-            f"name the other one too, e.g. by FOGACTORS_{'BUS' if settings.bus.is_embedded else 'COORD'}__URL"
+            "[bus] url and [store] url must both be memory:// or neither; "
+            f"name the other one too, e.g. by FOGACTORS_{'BUS' if settings.bus.is_embedded else 'STORE'}__URL"
         )
-        yield ("coord.url", "bus.url"), text
+        yield ("store.url", "bus.url"), text
 
 
 def _url_problem(url: str) -> str | None:

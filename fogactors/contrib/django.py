@@ -44,11 +44,11 @@ from fogactors import Context, RetryPolicy, Service, messages, use
 from fogactors.blocking.facade import Face
 from fogactors.calls import brief, error_info, from_json, read_signature, to_json
 from fogactors.config.settings import Settings
-from fogactors.errors import CoordError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
+from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
 from fogactors.messages import Priority
 from fogactors.messaging.stores import close_store, make_store
 from fogactors.roundtrip import check_unchanged
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.task import TaskDef
 
 WAITS_S: Final = 7 * 24 * 3600.0
@@ -143,9 +143,9 @@ def _aware(time: datetime) -> datetime:
 class States:
     """The states of tasks in the store, each beside the record of the task's end."""
 
-    def __init__(self, store: Coord, settings: Settings) -> None:
+    def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
-        self._ended_s = settings.coord.result_ttl_s
+        self._ended_s = settings.store.result_ttl_s
         self._running_s = settings.bus.max_time_limit_s + self._ended_s
         self.worker = settings.node.name
 
@@ -166,11 +166,11 @@ class States:
             # A cancelled thread must get past this to close its database connections. The store has its own timeout.
             with CancelScope(shield=True):
                 await self._store.record(record, ttl_s=keep_s)
-        except CoordError as error:
+        except StoreError as error:
             _log.warning("task %s goes on, but get_result() may not know how far it is: %s", id, error)
 
     async def find(self, id: str) -> tuple[str, State, messages.TaskResult | None] | None:  # noqa: A002
-        """Return the path of a task, its state, and the record of its end. Raises `CoordError`."""
+        """Return the path of a task, its state, and the record of its end. Raises `StoreError`."""
         record = await self._store.result(f"{id}.django")
         if record is None or record.value is None:
             return None
@@ -191,7 +191,7 @@ class Site(Face[States]):
 
     async def _open_states(self) -> AsyncIterator[States]:
         settings = await self.service.settings()
-        store = make_store(settings.coord.url, f"{settings.node.name}-{self.service.name}-django")
+        store = make_store(settings.store.url, f"{settings.node.name}-{self.service.name}-django")
         try:
             yield States(store, settings)
         finally:
@@ -241,7 +241,7 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     `async` function."""
 
     close_old_connections()
-    with suppress(CoordError):
+    with suppress(StoreError):
         if ctx.attempt > 1 and (earlier := from_thread.run(states.find, ctx.id)) is not None:
             state = earlier[1]
     state.status, state.last_attempted_at = "RUNNING", timezone.now()
@@ -340,8 +340,8 @@ class FogactorsBackend(BaseTaskBackend):
         """Return how far a task is, whoever enqueued it.
 
         Raises:
-            TaskResultDoesNotExist: there is no such task, or it ended longer than `[coord] result_ttl_s` ago.
-            CoordUnavailable: Redis cannot be reached.
+            TaskResultDoesNotExist: there is no such task, or it ended longer than `[store] result_ttl_s` ago.
+            StoreUnavailable: Redis cannot be reached.
         """
         found = self.site.ask(lambda states: states.find(result_id))
         if found is None:

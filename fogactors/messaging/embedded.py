@@ -14,14 +14,14 @@ from anyio.lowlevel import RunVar
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.core.owner import OwnedTaskGroup
-from fogactors.store.memory import MemoryStore
+from fogactors.store.memory import Keyspace
 from fogactors.wire.topology import Topology, fog_topology
 from fogactors.wire.url import MEMORY
 
 T = TypeVar("T")
 
 _brokers: RunVar[dict[str, MemoryBroker]] = RunVar("fogactors embedded brokers")
-_stores: RunVar[dict[str, MemoryStore]] = RunVar("fogactors embedded stores")
+_stores: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
 
 
 def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> MemoryBroker:
@@ -38,12 +38,12 @@ def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> Memo
     return brokers[url]
 
 
-def embedded_store(url: str = MEMORY) -> MemoryStore:
+def embedded_store(url: str = MEMORY) -> Keyspace:
     """Return the store of a URL in the running event loop."""
-    return _of_loop(_stores).setdefault(url, MemoryStore())
+    return _of_loop(_stores).setdefault(url, Keyspace())
 
 
-def name_broker(broker: MemoryBroker, store: MemoryStore) -> str:
+def name_broker(broker: MemoryBroker, store: Keyspace) -> str:
     """Return a new `memory://` URL for an existing broker and store."""
     url = f"{MEMORY}{id(broker):x}"
     _of_loop(_brokers)[url] = broker

@@ -16,8 +16,8 @@ from typing import Final, TypeVar
 
 import anyio
 
-from fogactors.errors import CoordError
-from fogactors.store.types import Coord
+from fogactors.errors import StoreError
+from fogactors.store.types import Store
 
 MOST: Final = 100_000
 """Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""
@@ -34,7 +34,7 @@ class Seen:
     Args:
         name: of the subscription, in the store.
         window_s: how long an event is remembered; with 0 it is not.
-        coord: the store.
+        store: the store.
         clock: returns seconds.
         most: how many events are kept in memory.
     """
@@ -43,14 +43,14 @@ class Seen:
         self,
         name: str,
         window_s: float,
-        coord: Coord | None = None,
+        store: Store | None = None,
         *,
         clock: Callable[[], float] = anyio.current_time,
         most: int = MOST,
     ) -> None:
         self._name = name
         self._window_s = window_s
-        self._coord = coord if window_s > 0 else None
+        self._store = store if window_s > 0 else None
         self._clock = clock
         self._most = most
         self._me = secrets.token_hex(8)
@@ -63,10 +63,10 @@ class Seen:
         self._forget()
         if event_id in self._until:
             return True
-        coord = self._coord
-        if coord is None:
+        store = self._store
+        if store is None:
             return False
-        claim = await self._ask(lambda: coord.claim(self._key(event_id), self._me, ttl_s=self._window_s))
+        claim = await self._ask(lambda: store.claim(self._key(event_id), self._me, ttl_s=self._window_s))
         if claim is None:
             return False
         if claim.confirmed:
@@ -80,9 +80,9 @@ class Seen:
     async def mark(self, event_id: str) -> None:
         """Remember an event as handled."""
         self._remember(event_id)
-        coord, holder = self._coord, self._holder.pop(event_id, None)
-        if coord is not None and holder is not None:
-            await self._ask(lambda: coord.confirm(self._key(event_id), holder, ttl_s=self._window_s))
+        store, holder = self._store, self._holder.pop(event_id, None)
+        if store is not None and holder is not None:
+            await self._ask(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
         """Forget the claim of an event that was not handled."""
@@ -110,6 +110,6 @@ class Seen:
         try:
             with anyio.fail_after(STORE_TIMEOUT_S):
                 return await question()
-        except (CoordError, TimeoutError):
+        except (StoreError, TimeoutError):
             self._ask_again_at = now + LATER_S
             return None

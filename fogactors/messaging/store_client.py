@@ -20,12 +20,12 @@ from fogactors.bus.base import Delivery
 from fogactors.bus.hosts import parse_hosts
 from fogactors.calls import from_json, to_json
 from fogactors.errors import (
-    CoordError,
-    CoordRefused,
-    CoordUnavailable,
     FogError,
     MessageTooLarge,
     NoSuchService,
+    StoreError,
+    StoreRejected,
+    StoreUnavailable,
     TopologyMismatch,
 )
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
@@ -50,8 +50,8 @@ LETTERS_AT_ONCE: Final = 500
 """Letters in one answer, which must not be larger than a message may be."""
 
 
-class ServedCoord:
-    """Implements `Coord`, which describes the methods. It connects at its first use.
+class ServedStore:
+    """Implements `Store`, which describes the methods. It connects at its first use.
 
     Args:
         url: the broker's.
@@ -78,7 +78,7 @@ class ServedCoord:
         with anyio.move_on_after(timeout):
             await self.check_writable()
             return
-        raise CoordUnavailable(f"the store did not answer within {timeout:g} s")
+        raise StoreUnavailable(f"the store did not answer within {timeout:g} s")
 
     async def close(self) -> None:
         self._is_closed = True
@@ -94,7 +94,7 @@ class ServedCoord:
             return self._client
         async with self._opening:
             if self._is_closed:
-                raise CoordUnavailable("this client of the store is closed")
+                raise StoreUnavailable("this client of the store is closed")
             if self._client is None:
                 client = RPCClient(self._url, name=f"{self._name} (store)", connect_timeout_s=ANSWER_S)
                 try:
@@ -102,12 +102,12 @@ class ServedCoord:
                 except TopologyMismatch as error:
                     raise self._no_store() from error
                 except FogError as error:
-                    raise CoordUnavailable(f"the store cannot be reached: {error}") from error
+                    raise StoreUnavailable(f"the store cannot be reached: {error}") from error
                 self._client = client
             return self._client
 
     async def call(self, method: str, returns: Any = None, /, **arguments: Any) -> Any:
-        """Call a method of the store. Raises `CoordError`, and `MessageTooLarge`."""
+        """Call a method of the store. Raises `StoreError`, and `MessageTooLarge`."""
         with anyio.move_on_after(ANSWER_S):  # the wait for a connection included
             client = await self._connected()
             request, asked = StoreCall(method, Raw(to_json(arguments))), self.clock.steady()
@@ -118,19 +118,19 @@ class ServedCoord:
             except NoSuchService as error:
                 raise self._no_store() from error
             except FogError as error:
-                raise CoordUnavailable(f"{method}: {error}") from error
+                raise StoreUnavailable(f"{method}: {error}") from error
             if answer.error:
-                kind = getattr(errors, answer.error, CoordError)
+                kind = getattr(errors, answer.error, StoreError)
                 raise kind(answer.text)
             if method == "check_writable":
                 # Earlier versions send no time, but they listen only on loopback and so share this machine's clock.
                 self.clock.measured(answer.now or time.time(), asked)
             return from_json(answer.value, returns)
-        raise CoordUnavailable(f"{method}: the store did not answer within {ANSWER_S:g} s")
+        raise StoreUnavailable(f"{method}: the store did not answer within {ANSWER_S:g} s")
 
-    def _no_store(self) -> CoordRefused:
+    def _no_store(self) -> StoreRejected:
         """Return the error for a broker that is no `fogactors up`: that one serves its store before it listens."""
-        return CoordRefused(f"{parse_hosts(self._url)} has no store; name a Redis, e.g. by FOGACTORS_COORD__URL")
+        return StoreRejected(f"{parse_hosts(self._url)} has no store; name a Redis, e.g. by FOGACTORS_STORE__URL")
 
     async def read_clock(self) -> None:
         await self.check_writable()
@@ -207,7 +207,7 @@ class ServedCoord:
                     queue = await bus.open_exclusive(name, keys, max_length=NOTICES_BUFFERED)
                     consumer = await bus.consume(queue, take, prefetch=NOTICES_BUFFERED, on_lost=on_lost)
                 except FogError as error:
-                    raise CoordUnavailable(f"listen: {error}") from error
+                    raise StoreUnavailable(f"listen: {error}") from error
                 yield notices
         finally:  # also when it is cancelled while it begins: the queue would go on collecting
             self._listeners.discard(sender)
@@ -245,7 +245,7 @@ class ServedCoord:
         return await self.call("beats", list[Beat])
 
     def beat_writer(self) -> BeatWriter:
-        return _BeatWriter(ServedCoord(self._url, name=f"{self._name} beats"))
+        return _BeatWriter(ServedStore(self._url, name=f"{self._name} beats"))
 
     async def expire_members(self, lease: Lease, watched_s: float) -> list[str]:
         return await self.call("expire_members", list[str], lease=lease, watched_s=watched_s)
@@ -269,15 +269,15 @@ class _Notices:
             return await self._stream.receive()
         except (anyio.EndOfStream, anyio.ClosedResourceError):
             if self.is_lost:
-                raise CoordUnavailable("listen: the connection was lost") from None
+                raise StoreUnavailable("listen: the connection was lost") from None
             raise StopAsyncIteration from None
 
 
 class _BeatWriter:
     """Implements `BeatWriter` with an event loop in a thread of its own: its caller has none."""
 
-    def __init__(self, coord: ServedCoord) -> None:
-        self._coord = coord
+    def __init__(self, store: ServedStore) -> None:
+        self._store = store
         self._host: AbstractContextManager[BlockingPortal] | None = None
         self._portal: BlockingPortal | None = None
         self._is_closed = False
@@ -299,23 +299,23 @@ class _BeatWriter:
         host, portal = self._host, self._portal
         self._host = self._portal = None
         if host is not None and portal is not None:
-            portal.call(self._coord.close)
+            portal.call(self._store.close)
             host.__exit__(None, None, None)
 
     def _call(self, method: str, **arguments: Any) -> None:
         if self._is_closed:
-            raise CoordUnavailable("this beat writer is closed")
+            raise StoreUnavailable("this beat writer is closed")
         if self._portal is None:
             self._host = start_blocking_portal()
             self._portal = self._host.__enter__()
-        self._portal.call(partial(self._coord.call, method, **arguments))
+        self._portal.call(partial(self._store.call, method, **arguments))
 
 
 class _Part:
     """A part of the store, such as `letters`. Its protocol says what each method takes and returns."""
 
-    def __init__(self, coord: ServedCoord, part: str, protocol: type) -> None:
-        self._call = coord.call
+    def __init__(self, store: ServedStore, part: str, protocol: type) -> None:
+        self._call = store.call
         for name, declared in getmembers(protocol, iscoroutinefunction):
             if not hasattr(self, name):
                 setattr(self, name, self._method(f"{part}.{name}", declared))

@@ -11,12 +11,12 @@ from msgspec import Raw, Struct
 
 from fogactors.bus.base import Message
 from fogactors.calls import Arguments, Function, to_json
-from fogactors.errors import CoordError
+from fogactors.errors import StoreError
 from fogactors.messages import Beat, DeadLetterFate
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.memory import MemoryCoord, MemoryStore
+from fogactors.store.memory import Keyspace, MemoryStore
 from fogactors.wire.topology import REPLIES
 
 STORE: Final = "fogactors.store"
@@ -53,7 +53,7 @@ _PARTS: Final = {
     "limits": ("acquire", "renew", "release"),
     "steps": ("get", "put", "expire"),
 }
-"""The attributes of `Coord` that have methods of their own."""
+"""The attributes of `Store` that have methods of their own."""
 
 
 class StoreCall(Struct, frozen=True):
@@ -71,7 +71,7 @@ class LetterRecord(Struct, frozen=True, omit_defaults=True):
 
 
 class StoreAnswer(Struct, frozen=True, omit_defaults=True):
-    """What the method returned, or the class and the text of the `CoordError` that it raised."""
+    """What the method returned, or the class and the text of the `StoreError` that it raised."""
 
     value: Raw = Raw(b"null")
     error: str = ""
@@ -86,13 +86,13 @@ def notice_key(channel: str) -> str:
 
 
 @asynccontextmanager
-async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[None]:
+async def serving_store(session: Session, keyspace: Keyspace) -> AsyncGenerator[None]:
     """Carry out the calls of other processes, and pass notices on to them. Raises what `RPCServer.start` raises."""
-    coord = MemoryCoord(store)
-    methods = {name: getattr(coord, name) for name in _METHODS}
+    store = MemoryStore(keyspace)
+    methods = {name: getattr(store, name) for name in _METHODS}
     for part, names in _PARTS.items():
-        methods |= {f"{part}.{name}": getattr(getattr(coord, part), name) for name in names}
-    writer = coord.beat_writer()
+        methods |= {f"{part}.{name}": getattr(getattr(store, part), name) for name in names}
+    writer = store.beat_writer()
 
     async def write_beat(beat: Beat, ttl_s: float) -> None:
         writer.write(beat, ttl_s)
@@ -104,11 +104,11 @@ async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[
         writer.withdraw(beat)
 
     async def apply_letters(after: int | None, records: list[LetterRecord], upto: int) -> int | None:
-        return await coord.letters.apply(after, [each for it in records if (each := it.letter or it.fate)], upto)
+        return await store.letters.apply(after, [each for it in records if (each := it.letter or it.fate)], upto)
 
     async def letters_behind(offset: int, id: str, batch: int) -> list[ParkedLetter]:  # noqa: A002
-        await coord.letters.position()  # raises while the store is away
-        return store.letters.behind(offset, id, batch)
+        await store.letters.position()  # raises while the store is away
+        return keyspace.letters.behind(offset, id, batch)
 
     methods |= {each.__name__: each for each in (write_beat, broker_beat, withdraw_beat, apply_letters, letters_behind)}
     arguments = {name: Arguments(Function(method)) for name, method in methods.items()}
@@ -117,11 +117,11 @@ async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[
         given, named = arguments[call.method].decode(call.arguments)
         try:
             value: Any = await methods[call.method](*given, **named)
-        except CoordError as error:
+        except StoreError as error:
             return StoreAnswer(error=type(error).__name__, text=str(error))
         if not call.method.startswith("limits."):  # they wait for the disk themselves, where a crash could matter
-            with suppress(CoordError):  # a full disk stops only those that write
-                await store.saved()  # or somebody could learn what a crash takes back
+            with suppress(StoreError):  # a full disk stops only those that write
+                await keyspace.saved()  # or somebody could learn what a crash takes back
         return StoreAnswer(Raw(to_json(value)), now=time.time() if call.method == "check_writable" else None)
 
     def relay(channel: str, payload: str) -> None:
@@ -130,9 +130,9 @@ async def serving_store(session: Session, store: MemoryStore) -> AsyncGenerator[
     async with RPCServer(session, STORE, concurrency=AT_ONCE) as server:
         server.register_handler(carry_out)
         await server.start()
-        store.relay = relay
+        keyspace.relay = relay
         try:
             yield
         finally:
-            store.relay = None
+            keyspace.relay = None
             await server.stop()

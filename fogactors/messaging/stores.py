@@ -12,8 +12,8 @@ from fogactors.errors import ConfigError
 from fogactors.messages import TaskResult
 from fogactors.messaging.embedded import embedded_store
 from fogactors.store.clock import Clock
-from fogactors.store.memory import MemoryCoord, MemoryStore
-from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, UNCOUNTED, AttemptStart, Claim, Coord, Notices, Recorded
+from fogactors.store.memory import Keyspace, MemoryStore
+from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, UNCOUNTED, AttemptStart, Claim, Notices, Recorded, Store
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -21,40 +21,40 @@ NO_STORE: Final = "it has no store; give it one: store='redis://...', or the URL
 
 
 @overload
-def make_store(url: str, name: str) -> Coord: ...
+def make_store(url: str, name: str) -> Store: ...
 @overload
-def make_store(url: str | None, name: str) -> Coord | None: ...
-def make_store(url: str | None, name: str) -> Coord | None:
+def make_store(url: str | None, name: str) -> Store | None: ...
+def make_store(url: str | None, name: str) -> Store | None:
     """Return a client of the store, which connects at its first use. Raises `ConfigError` for another URL."""
     if url is None:
         return None
     if url.startswith(MEMORY):
-        return MemoryCoord(embedded_store(url))
+        return MemoryStore(embedded_store(url))
     if url.startswith("amqp://"):  # the broker of `fogactors up`, which serves its store too
-        from fogactors.messaging.store_client import ServedCoord
+        from fogactors.messaging.store_client import ServedStore
 
-        return ServedCoord(url, name=name)
+        return ServedStore(url, name=name)
     if not url.startswith(("redis://", "rediss://")):
         raise ConfigError(f"{name}: the URL of a store begins with redis://, rediss:// or memory://")
-    from fogactors.store.client import RedisCoord  # imported late: programs without Redis need no client
+    from fogactors.store.client import RedisStore  # imported late: programs without Redis need no client
 
     try:
-        return RedisCoord(with_quoted_login(url), name=name)
+        return RedisStore(with_quoted_login(url), name=name)
     except ValueError:  # its text repeats parts of the URL
         raise ConfigError(f"{name}: the URL of a store is redis://user:password@host:port/0") from None
 
 
-async def close_store(coord: Coord) -> None:
+async def close_store(store: Store) -> None:
     """Close a client within 3 s."""
     with anyio.move_on_after(CLOSE_S, shield=True):
-        await coord.close()
+        await store.close()
 
 
-class Storeless(MemoryCoord):
+class Storeless(MemoryStore):
     """The store of a task queue that has none: it records nothing, and refuses cancellations and idempotency keys."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(MemoryStore(), Clock())
+        super().__init__(Keyspace(), Clock())
         self._name = name
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:

@@ -47,12 +47,12 @@ from fogactors.messages import Task, TaskResult
 from fogactors.messaging import compat, work
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.stores import NO_STORE, Storeless, close_store, make_store
-from fogactors.store.memory import MemoryCoord
-from fogactors.store.types import RESULT_TTL_S, Coord
+from fogactors.store.memory import MemoryStore
+from fogactors.store.types import RESULT_TTL_S, Store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.context import Reporting, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.registry import Registry
@@ -211,15 +211,15 @@ class TaskQueue(Connected, TaskQueueOptions):
         # Not in `__post_init__`, because the process may have been forked since.
         self.source = self.source or f"{socket.gethostname()}-{os.getpid()}"
         who = f"{self.source}-{self.name}"
-        self._coord: Coord = make_store(self.store, who) or Storeless(self.name)
-        stack.push_async_callback(close_store, self._coord)
-        self._has_history = not isinstance(self._coord, MemoryCoord)  # no console can read a store in this process
+        self._store: Store = make_store(self.store, who) or Storeless(self.name)
+        stack.push_async_callback(close_store, self._store)
+        self._has_history = not isinstance(self._store, MemoryStore)  # no console can read a store in this process
         opened = Session.open(self.url, who, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events)
         session = await stack.enter_async_context(opened)
         await self._prepare(session)
         submitter = Submitter(
             session.bus,
-            self._coord,
+            self._store,
             work.tiers_for("light", 1),
             publish_timeout_s=self.publish_timeout_s,
             max_time_limit_s=longest_s(self.consumer_timeout_s),
@@ -301,7 +301,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             ConfigError: an argument is invalid, or there is no store for the key.
             WireError: the data has no JSON form.
             QueueFull, MessageTooLarge: the broker does not take it.
-            CoordUnavailable: the store does not answer, and there is a key; nothing was published.
+            StoreUnavailable: the store does not answer, and there is a key; nothing was published.
             BusUnavailable: there is no broker, but the task may have arrived. With an `idempotency_key` it can be
                 submitted again without harm.
         """
@@ -341,7 +341,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         """End a task as `cancelled`; see `Handle.cancel`."""
         return await self.submitter.cancel(task_id, name=name)
 
-    async def where(self, task_id: str) -> Whereabouts:
+    async def where(self, task_id: str) -> TaskStatus:
         """Return where a task is; see `Handle.status`."""
         return await self.submitter.where(task_id)
 
@@ -421,13 +421,13 @@ class TaskQueue(Connected, TaskQueueOptions):
             publish_timeout_s=self.publish_timeout_s,
             max_body_bytes=self.max_body,
             consumer_timeout_s=self.consumer_timeout_s,
-            now=self._coord.clock.now,
+            now=self._store.clock.now,
             routes=self._routes,
             topology=self._topology,
             feed=False,
             history=self._has_history,
         )
-        worker = work.executor(WORKER, session.bus, self._coord, self._handlers, config, concurrency)
+        worker = work.executor(WORKER, session.bus, self._store, self._handlers, config, concurrency)
         control = work.listener(session.bus, self.source, f"task-queue-{self.name}", session.ref(WORKER))
         self._works, self._drain_s = True, drain_s
         try:

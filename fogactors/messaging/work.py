@@ -8,7 +8,7 @@ from typing import Final
 from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
 from fogactors.messages import PRIORITIES, Command, Control, Priority, Task
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks import control
 from fogactors.tasks.executor.actor import KILL_S, TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -55,7 +55,7 @@ def tiers_for(name: str, concurrency: int) -> Tiers:
 def executor(
     id: str,  # noqa: A002
     bus: Bus,
-    coord: Coord,
+    store: Store,
     handlers: Registry,
     config: ExecutorConfig,
     concurrency: int,
@@ -64,7 +64,7 @@ def executor(
     return ChildSpec(
         id=id,
         # Handlers run in the loop and in threads, so the pool never starts a process.
-        factory=lambda: TierExecutor(config, bus, coord, handlers, tiers, lambda: ProcessPool(1)),
+        factory=lambda: TierExecutor(config, bus, store, handlers, tiers, lambda: ProcessPool(1)),
         shutdown_s=config.drain_s + DRAIN_MARGIN_S + KILL_S,
     )
 

@@ -31,16 +31,16 @@ from fogactors.errors import (
     AccessRefused,
     BusError,
     BusUnavailable,
-    CoordError,
     DeadLetterMissing,
     FogError,
     QueueFull,
+    StoreError,
     Unroutable,
     WireError,
 )
 from fogactors.messages import DeadLetter, DeadLetterFate, LetterState, Reason, Task
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, FATE_TYPE, publish_fate
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.replay import Replay, replay_of
@@ -92,12 +92,12 @@ class Selection:
         )
 
 
-async def find(coord: Coord, selection: Selection) -> AsyncGenerator[list[ParkedLetter]]:
-    """Yield the selected letters that the index has, in batches, in the order of the stream. Raises `CoordUnavailable`.
+async def find(store: Store, selection: Selection) -> AsyncGenerator[list[ParkedLetter]]:
+    """Yield the selected letters that the index has, in batches, in the order of the stream. Raises `StoreUnavailable`.
 
     Letters that come to the index meanwhile are left out, such as those that were replayed and failed again.
     """
-    index, now = coord.letters, coord.clock.now()
+    index, now = store.letters, store.clock.now()
     if selection.ids:
         known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
         found = [letter for letter in known if letter is not None]
@@ -118,9 +118,9 @@ async def find(coord: Coord, selection: Selection) -> AsyncGenerator[list[Parked
             return
 
 
-async def missing(coord: Coord, selection: Selection) -> dict[str, str]:
-    """Return the selected ids that the index does not have, each with an error. Raises `CoordUnavailable`."""
-    return {id_: _no_letter(id_) for id_ in dict.fromkeys(selection.ids) if await coord.letters.get(id_) is None}
+async def missing(store: Store, selection: Selection) -> dict[str, str]:
+    """Return the selected ids that the index does not have, each with an error. Raises `StoreUnavailable`."""
+    return {id_: _no_letter(id_) for id_ in dict.fromkeys(selection.ids) if await store.letters.get(id_) is None}
 
 
 def _no_letter(id_: str) -> str:
@@ -364,11 +364,11 @@ class Operator:
     """Acts on dead letters.
 
     An error of one letter, such as a missing queue, is in `tally.failed`, and the others continue. Errors that affect
-    all letters are raised: `BusUnavailable`, `AccessRefused`, `CoordError`. `tally` is up to date even then.
+    all letters are raised: `BusUnavailable`, `AccessRefused`, `StoreError`. `tally` is up to date even then.
 
     Args:
         bus: Open; the caller closes it.
-        coord: Likewise.
+        store: Likewise.
         stop: Set to end after the present letter.
         tell: Gets a line for each letter that is not done, and for each long wait.
         by: The name that a letter's history gives for the change.
@@ -378,7 +378,7 @@ class Operator:
     def __init__(
         self,
         bus: Bus,
-        coord: Coord,
+        store: Store,
         *,
         publish_timeout_s: float = 10.0,
         full_wait_s: float = FULL_WAIT_S,
@@ -390,7 +390,7 @@ class Operator:
     ) -> None:
         self.tally = Tally()
         self._bus = bus
-        self.coord = coord
+        self.store = store
         self._timeout_s = publish_timeout_s
         self._full_wait_s = full_wait_s
         self._stop = stop or anyio.Event()
@@ -403,7 +403,7 @@ class Operator:
 
     async def get(self, id_: str) -> ParkedLetter:
         """Return a letter's entry in the index. Raises `DeadLetterMissing`."""
-        entry = await self.coord.letters.get(id_)
+        entry = await self.store.letters.get(id_)
         if entry is None:
             raise DeadLetterMissing(_no_letter(id_))
         return entry
@@ -416,7 +416,7 @@ class Operator:
     async def history(self, entry: ParkedLetter) -> list[PastEvent]:
         """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
         async with StreamReader(self._bus) as reader:
-            return await reader.history(entry, max(entry.offset, await self.coord.letters.position() or 0))
+            return await reader.history(entry, max(entry.offset, await self.store.letters.position() or 0))
 
     async def lag(self) -> str | None:
         """Return a warning when no reaper updates the index, which may then be incomplete."""
@@ -455,10 +455,10 @@ class Operator:
     async def purge(self, selection: Selection) -> Tally:
         """Mark each letter as purged: the index drops it. Its body stays in the stream until the stream's retention
         ends."""
-        for error in (await missing(self.coord, selection)).values():
+        for error in (await missing(self.store, selection)).values():
             self._tell(error)
             self.tally.skipped += 1  # it may have been purged before an interruption
-        async for batch in find(self.coord, selection):
+        async for batch in find(self.store, selection):
             for start in range(0, len(batch), PURGES):
                 async with anyio.create_task_group() as tasks:
                     for entry in batch[start : start + PURGES]:
@@ -467,7 +467,7 @@ class Operator:
                     return self.tally
         return self.tally
 
-    async def store(self, letter: DeadLetter) -> None:
+    async def append(self, letter: DeadLetter) -> None:
         """Append an edited letter to the stream. Raises `BusError`, and then nothing has changed."""
         message = Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
         await self._bus.publish(PARKED, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
@@ -477,7 +477,7 @@ class Operator:
         old revision."""
         with anyio.move_on_after(INDEXED_S):
             while True:
-                known = await self.coord.letters.get(letter.id)
+                known = await self.store.letters.get(letter.id)
                 if known is not None and (known.generation, known.revision) >= (letter.generation, letter.revision):
                     return True
                 await anyio.sleep(0.05)
@@ -489,17 +489,17 @@ class Operator:
         await self._publish(replay)
         if replay.is_task and self._history is not None:
             task = replace(task_of(letter), generation=letter.generation + 1, attempt=1, not_before=None)
-            self._history.add(task, letter.origin, "queued", self.coord.clock.now())
+            self._history.add(task, letter.origin, "queued", self.store.clock.now())
         again = letter.generation + 1 if letter.generation != entry.generation else None
         await self._mark(entry, "replayed", replayed_as=again)
 
     async def _each(self, selection: Selection, act: Callable[[StreamReader, ParkedLetter], Awaitable[None]]) -> Tally:
         """Call `act` for one letter after the other."""
-        for id_, error in (await missing(self.coord, selection)).items():
+        for id_, error in (await missing(self.store, selection)).items():
             self._tell(error)
             self.tally.failed[id_] = error
         async with StreamReader(self._bus) as reader:
-            async for batch in find(self.coord, selection):
+            async for batch in find(self.store, selection):
                 for entry in batch:
                     await self._attempt(entry, lambda entry=entry: act(reader, entry))
                     if self.tally.stopped:
@@ -518,7 +518,7 @@ class Operator:
         except _Skipped as skipped:
             self.tally.skipped += 1
             self._tell(f"dead letter {entry.id!r} {skipped}")
-        except (BusUnavailable, AccessRefused, CoordError):
+        except (BusUnavailable, AccessRefused, StoreError):
             raise
         except FogError as error:
             self.tally.failed[entry.id] = str(error)
@@ -529,7 +529,7 @@ class Operator:
 
     async def _replay(self, reader: StreamReader, entry: ParkedLetter, *, again: bool) -> None:
         # The index is asked again: at a low rate the batch is old, and the reaper replays letters, too.
-        now = await self.coord.letters.get(entry.id)
+        now = await self.store.letters.get(entry.id)
         if now is None:
             raise _Skipped("was purged meanwhile")
         if now.generation != entry.generation:
@@ -540,14 +540,14 @@ class Operator:
         letter = await reader.letter(now)
         if again and letter.task_id is not None:
             # Executors do not run a generation whose result is recorded.
-            record = await self.coord.result(letter.task_id)
+            record = await self.store.result(letter.task_id)
             last = max(record.generation if record is not None else 0, now.living)
             letter = replace(letter, generation=max(last, letter.generation))
         await self.replay_letter(now, letter)
 
     async def _mark(self, entry: ParkedLetter, state: LetterState, *, replayed_as: int | None = None) -> None:
         # The stream comes first: the index can be rebuilt from it.
-        at = self.coord.clock.now()
+        at = self.store.clock.now()
         fate = DeadLetterFate(
             id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
         )
@@ -556,7 +556,7 @@ class Operator:
         except (Unroutable, QueueFull) as error:
             # This ends the command, or the next letters would be published and not marked either.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {PARKED}: {error}") from error
-        await self.coord.letters.mark(fate)
+        await self.store.letters.mark(fate)
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:

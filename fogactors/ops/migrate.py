@@ -29,7 +29,7 @@ from fogactors.messages import TaskResult
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.messaging.stores import close_store, make_store
-from fogactors.store import Coord, MemoryStore
+from fogactors.store import Keyspace, Store
 from fogactors.store.schedules import Schedule
 from fogactors.wire.topology import PARKED, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
@@ -87,7 +87,7 @@ class Moved(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 @asynccontextmanager
 async def serving_migration(
-    session: Session, settings: Settings, broker: MemoryBroker, store: MemoryStore
+    session: Session, settings: Settings, broker: MemoryBroker, store: Keyspace
 ) -> AsyncGenerator[None]:
     """Take the steps that a command calls for."""
 
@@ -100,12 +100,12 @@ async def serving_migration(
         yield
 
 
-async def take_step(settings: Settings, broker: MemoryBroker, store: MemoryStore, step: Step) -> Moved:
+async def take_step(settings: Settings, broker: MemoryBroker, store: Keyspace, step: Step) -> Moved:
     """Take a step.
 
     Raises:
         TopologyMismatch: The new broker has not the topology of the settings.
-        BusError, CoordError: The new broker or the new store refuses something, or cannot be reached.
+        BusError, StoreError: The new broker or the new store refuses something, or cannot be reached.
         FogError: A flow has not ended. Its state is not copied, because workers change it during the move.
     """
     if flows := store.flows.due:
@@ -245,13 +245,13 @@ def _message(delivery: Delivery) -> Message:
 # -- the store
 
 
-async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
+async def _copy_store(old: Keyspace, url: str) -> dict[str, int]:
     """Copy results, cancellations, steps and idempotency keys, each for the time that it has left, and schedules."""
     new = make_store(url, "migrate")
     try:
         await new.open()
         results = {key: (result, left_s) for key, result, left_s in old.entries("results")}
-        kinds: dict[str, tuple[Callable[[Coord, Any], Awaitable[None]], list[Any]]] = {
+        kinds: dict[str, tuple[Callable[[Store, Any], Awaitable[None]], list[Any]]] = {
             "results": (_copy_result, list(results.values())),
             "cancellations": (
                 _copy_cancellation,
@@ -269,18 +269,18 @@ async def _copy_store(old: MemoryStore, url: str) -> dict[str, int]:
         await close_store(new)
 
 
-async def _copy_steps(new: Coord, entry: tuple[str, dict[str, str], float]) -> None:
+async def _copy_steps(new: Store, entry: tuple[str, dict[str, str], float]) -> None:
     task_id, steps, left_s = entry
     for name, value in steps.items():
         await new.steps.put(task_id, name, value, left_s)
 
 
-async def _copy_result(new: Coord, entry: tuple[TaskResult, float]) -> None:
+async def _copy_result(new: Store, entry: tuple[TaskResult, float]) -> None:
     result, left_s = entry
     await new.record(result, ttl_s=left_s)
 
 
-async def _copy_cancellation(new: Coord, entry: tuple[str, int, float, tuple[TaskResult, float] | None]) -> None:
+async def _copy_cancellation(new: Store, entry: tuple[str, int, float, tuple[TaskResult, float] | None]) -> None:
     task_id, generation, left_s, known = entry
     if known is None:  # a cancellation is kept for longer than its result
         ended = TaskResult(
@@ -290,11 +290,11 @@ async def _copy_cancellation(new: Coord, entry: tuple[str, int, float, tuple[Tas
     await new.cancel(known[0], ttl_s=known[1], keep_s=left_s)
 
 
-async def _copy_schedule(new: Coord, schedule: Schedule) -> None:
+async def _copy_schedule(new: Store, schedule: Schedule) -> None:
     await new.schedules.swap(schedule.id, "", schedule)  # only if absent: workers there may have gone on already
 
 
-async def _copy_claim(new: Coord, entry: tuple[str, Any, float]) -> None:
+async def _copy_claim(new: Store, entry: tuple[str, Any, float]) -> None:
     key, claim, left_s = entry
     await new.claim(key, claim.task_id, ttl_s=left_s)
     if claim.confirmed:

@@ -100,7 +100,7 @@ def store_takes_no_writes(facts: Facts) -> Iterator[Problem]:
         return
     means = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
     if "READONLY" in store.refusal or store.role == "slave":
-        yield Problem(f"the store at {store.place} is a replica", means, "let [coord] url lead to the master")
+        yield Problem(f"the store at {store.place} is a replica", means, "let [store] url lead to the master")
     elif "OOM" in store.refusal or "maxmemory" in store.refusal:
         yield Problem(f"the store at {store.place} is full", means, "redis-cli CONFIG SET maxmemory SIZE")
     else:

@@ -23,14 +23,14 @@ from fogactors.bus.management import Management
 from fogactors.calls import BAD_VALUE
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
-from fogactors.errors import AccessRefused, BusUnavailable, CoordError, NoSuchService, QueueMissing
+from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
 from fogactors.messages import PRIORITIES, UTC
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.ops.topology import open_management
 from fogactors.runtime.reach import Clients
-from fogactors.store.types import PAUSED_QUEUES, Coord
+from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.times import utc_now
 from fogactors.wire.access import control_queue
@@ -125,7 +125,7 @@ class Queues(Struct, frozen=True, kw_only=True):
 
 def is_up(settings: Settings) -> bool:
     """Return whether the broker of these settings is that of a `fogactors up`, which has the store, too."""
-    return settings.coord.url.startswith("amqp")
+    return settings.store.url.startswith("amqp")
 
 
 async def read_queues(settings: Settings, names: Sequence[str] = (), clients: Clients | None = None) -> Queues:
@@ -146,9 +146,9 @@ async def read_queues(settings: Settings, names: Sequence[str] = (), clients: Cl
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
         found, note = await _by_declares(clients, names), f"the other columns are unknown: {error}"
     system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
-    with anyio.move_on_after(PAUSED_S), suppress(CoordError):
-        async with clients.store("queues") as coord:
-            paused = await coord.members(PAUSED_QUEUES)
+    with anyio.move_on_after(PAUSED_S), suppress(StoreError):
+        async with clients.store("queues") as store:
+            paused = await store.members(PAUSED_QUEUES)
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found), system)
     if names:
         queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
@@ -193,15 +193,15 @@ def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str,
     return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
 
 
-async def set_paused(coord: Coord, commands: CommandClient, queues: Iterable[str], *, paused: bool) -> None:
+async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str], *, paused: bool) -> None:
     """Pause or resume task queues for all executors, also for those that start later.
 
     Raises:
-        CoordError: The change could not be stored.
+        StoreError: The change could not be stored.
         BusError: It is stored, but running executors were not told. Repeat it.
     """
     for queue in queues:
-        await (coord.join if paused else coord.leave)(PAUSED_QUEUES, queue)
+        await (store.join if paused else store.leave)(PAUSED_QUEUES, queue)
     await commands.ask("refresh", wait_s=0)
 
 
@@ -268,9 +268,9 @@ def _rate(row: Mapping[str, Any], what: str) -> float:
 async def _by_declares(clients: Clients, names: Sequence[str]) -> list[QueueState]:
     """Ask for the queues that are known by name: those of the settings, and of the services whose workers beat."""
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
-    with suppress(CoordError):
-        async with clients.store("queues") as coord:
-            services = [beat.role.removeprefix(WORKER) for beat in await coord.beats() if beat.role.startswith(WORKER)]
+    with suppress(StoreError):
+        async with clients.store("queues") as store:
+            services = [beat.role.removeprefix(WORKER) for beat in await store.beats() if beat.role.startswith(WORKER)]
             known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
     known += [due_queue(name) for name in known if not is_delay_queue(name)]
     found: list[QueueState] = []

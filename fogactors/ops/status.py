@@ -15,14 +15,14 @@ import anyio
 from msgspec import Struct
 
 from fogactors.config.settings import Settings
-from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, CoordUnavailable
+from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, StoreUnavailable
 from fogactors.messages import Beat
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import Queues, is_up, read_queues
 from fogactors.ops.topology import open_management
 from fogactors.runtime.reach import Clients
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 
 CONNECT_S: Final = 3.0
 """Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
@@ -118,8 +118,8 @@ async def read_facts(settings: Settings, before: Facts | None = None, clients: C
         AccessRefused: The broker refuses the login.
         ConfigError: The store does, or the settings name none.
     """
-    if settings.coord.url.startswith("memory:"):
-        raise ConfigError("[coord] url names no store; name the Redis of the workers, e.g. by FOGACTORS_COORD__URL")
+    if settings.store.url.startswith("memory:"):
+        raise ConfigError("[store] url names no store; name the Redis of the workers, e.g. by FOGACTORS_STORE__URL")
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
     reach = replace(clients, settings=settings) if clients else Clients(settings)
     asked: list[tuple[BrokerFacts, Queues | None]] = []
@@ -189,32 +189,32 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 async def _read_store(
     clients: Clients, known: LetterFacts | None
 ) -> tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]:
-    place, at = _place(clients.settings.coord.url), datetime.now(UTC)
+    place, at = _place(clients.settings.store.url), datetime.now(UTC)
     processes: tuple[Beat, ...] | None = None
     letters: LetterFacts | None = None
     try:
-        async with clients.store("status") as coord:
-            at = coord.clock.now()
-            facts = await _describe(coord, place, is_up(clients.settings))
-            with suppress(CoordUnavailable):  # a replica may refuse to forget old heartbeats
-                processes = tuple(await coord.beats())
-                letters = await _read_letters(coord, known)
-    except CoordUnavailable as error:
+        async with clients.store("status") as store:
+            at = store.clock.now()
+            facts = await _describe(store, place, is_up(clients.settings))
+            with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
+                processes = tuple(await store.beats())
+                letters = await _read_letters(store, known)
+    except StoreUnavailable as error:
         facts = StoreFacts(place=place, error=str(error))
     return facts, at, processes, letters
 
 
-async def _describe(coord: Coord, place: str, is_of_up: bool) -> StoreFacts:
+async def _describe(store: Store, place: str, is_of_up: bool) -> StoreFacts:
     refusal = ""
     try:
-        await coord.check_writable()
-    except CoordUnavailable as error:
+        await store.check_writable()
+    except StoreUnavailable as error:
         refusal = str(error)
     if is_of_up:
         return StoreFacts(place=place, kind=UP, refusal=refusal)
-    from fogactors.store.client import RedisCoord  # here, for what its library costs
+    from fogactors.store.client import RedisStore  # here, for what its library costs
 
-    info = await coord.describe() if isinstance(coord, RedisCoord) else {}
+    info = await store.describe() if isinstance(store, RedisStore) else {}
     return StoreFacts(
         place=place,
         kind=f"Redis {info.get('redis_version', '')}".strip(),
@@ -232,12 +232,12 @@ def _mb(size: int | None) -> float | None:
     return None if size is None else round(size / MIB, 1)
 
 
-async def _read_letters(coord: Coord, known: LetterFacts | None) -> LetterFacts:
-    position = await coord.letters.position()
+async def _read_letters(store: Store, known: LetterFacts | None) -> LetterFacts:
+    position = await store.letters.position()
     if known is not None and known.position == position:  # reading all letters takes a while
         return known
     parked, newest = 0, dict[str | None, ParkedLetter]()
-    async for letters in find(coord, Selection()):
+    async for letters in find(store, Selection()):
         parked += len(letters)
         newest |= {letter.name: letter for letter in letters}
     errors = tuple(sorted(newest.values(), key=lambda letter: -letter.offset)[:LAST_ERRORS])

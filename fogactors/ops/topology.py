@@ -41,10 +41,10 @@ def _management_urls(settings: Settings) -> list[str]:
     """Return `[bus] management_url`, or the usual port of each broker in `url`."""
     if settings.bus.management_url:
         return [settings.bus.management_url]
-    if settings.coord.url.startswith("amqp"):
+    if settings.store.url.startswith("amqp"):
         raise ConfigError(
             "the broker of `fogactors up` has its topology from the start; if this is a RabbitMQ, name a Redis, "
-            "too, e.g. by FOGACTORS_COORD__URL"
+            "too, e.g. by FOGACTORS_STORE__URL"
         )
     broker = parse_hosts(settings.bus.url)
     scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)

@@ -14,7 +14,7 @@ from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
 from fogactors.messages import Command, Control
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks import control
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -69,7 +69,7 @@ class RoleContext:
     service: str = ""
     tiers: Tiers
     registry: Registry
-    coord: Coord
+    store: Store
     make_bus: Callable[[str], Bus]
     make_pool: Callable[[int], ProcessPool]
     executor: Callable[[str], ExecutorConfig]

@@ -14,7 +14,7 @@ import anyio
 
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 
 Check = Callable[[], str | None]
 """Returns the problem in a few words; `None`: there is none."""
@@ -84,8 +84,8 @@ class StoreWatch(Actor[Any]):
     """Asks the store every two seconds whether it takes writes. Its clients have no lasting connection whose loss would
     show, and a full store still answers. It runs only if probes are configured."""
 
-    def __init__(self, coord: Coord, health: Health) -> None:
-        self._coord = coord
+    def __init__(self, store: Store, health: Health) -> None:
+        self._store = store
         self._health = health
         self._trouble: str | None = "not asked yet"
 
@@ -95,8 +95,8 @@ class StoreWatch(Actor[Any]):
     async def run(self) -> None:
         while not self.ctx.stop_requested:
             try:
-                await self._coord.open(timeout=STORE_TIMEOUT_S)
-                await self._coord.check_writable()
+                await self._store.open(timeout=STORE_TIMEOUT_S)
+                await self._store.check_writable()
                 self._trouble = None
             except FogError as error:
                 self._trouble = str(error)
@@ -105,7 +105,7 @@ class StoreWatch(Actor[Any]):
         raise StopRequested
 
 
-def store_watch(coord: Coord, health: Health) -> SupervisorSpec:
+def store_watch(store: Store, health: Health) -> SupervisorSpec:
     """Return a tree beside those of the roles, so that its failure does not affect them."""
-    child = ChildSpec(id="store", factory=lambda: StoreWatch(coord, health))
+    child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

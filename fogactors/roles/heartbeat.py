@@ -22,7 +22,7 @@ import anyio.to_thread
 from msgspec import Struct
 
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
-from fogactors.errors import ActorError, CoordError
+from fogactors.errors import ActorError, StoreError
 from fogactors.messages import Beat
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
@@ -92,8 +92,8 @@ class _Heartbeat:
         self._loop = loop
         self._loop_thread = threading.get_ident()
         self._emit = emit
-        self._clock = context.coord.clock
-        self._writer = context.coord.beat_writer()
+        self._clock = context.store.clock
+        self._writer = context.store.beat_writer()
         self._written: Beat | None = None
         self._alarmed = False
         self._away = False
@@ -103,7 +103,7 @@ class _Heartbeat:
         try:
             self._beat_until_ended()
             if self.is_leaving and self._written is not None:
-                with suppress(CoordError):  # it expires by itself
+                with suppress(StoreError):  # it expires by itself
                     self._writer.withdraw(self._written)
         except Exception as error:  # nobody is told when a thread ends: the actor looks, and fails with this error
             self.error = error
@@ -146,7 +146,7 @@ class _Heartbeat:
             self._written = beat
             if broker := self._context.broker_node():
                 self._writer.broker_beat(broker, ttl_s)
-        except CoordError as away:
+        except StoreError as away:
             error = str(away)
         if bool(error) != self._away:
             self._away = bool(error)

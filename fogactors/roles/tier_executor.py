@@ -36,7 +36,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         factory=lambda: TierExecutor(
             config,
             bus,
-            context.coord,
+            context.store,
             context.registry,
             context.tiers,
             lambda: context.make_pool(most),

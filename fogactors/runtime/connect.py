@@ -11,7 +11,7 @@ from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.journal import Journal
 from fogactors.messaging.embedded import attended, embedded_broker, embedded_store
-from fogactors.store import Coord, MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore, Store
 from fogactors.wire import Topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, part_of
 from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK
@@ -26,7 +26,7 @@ class Services(Protocol):
     def is_embedded(self) -> bool: ...
 
     def bus(self, name: str, *, max_body: int) -> Bus: ...
-    def coord(self, name: str) -> Coord: ...
+    def store(self, name: str) -> Store: ...
 
     async def depths(self) -> Mapping[str, QueueDepth]:
         """Return the queues' lengths, for a display."""
@@ -51,9 +51,9 @@ class Embedded:
 
     is_embedded = True
 
-    def __init__(self, broker: MemoryBroker, store: MemoryStore | None = None) -> None:
+    def __init__(self, broker: MemoryBroker, store: Keyspace | None = None) -> None:
         self.broker = broker
-        self.store = store or MemoryStore()
+        self.keyspace = store or Keyspace()
 
     @classmethod
     @asynccontextmanager
@@ -62,7 +62,7 @@ class Embedded:
         topology = topology_of(settings, tasks_max_length=WORK_MAX_LENGTH if journal is None else WORK_MAX_ON_DISK)
         broker = embedded_broker(settings.bus.url, topology)
         broker.declare(topology)  # the broker may exist already
-        store = embedded_store(settings.coord.url)
+        store = embedded_store(settings.store.url)
         if journal is not None:
             broker.keep(journal)
             store.keep(journal)
@@ -72,8 +72,8 @@ class Embedded:
     def bus(self, name: str, *, max_body: int) -> Bus:
         return MemoryBus(self.broker, name=name, max_body=max_body)
 
-    def coord(self, name: str) -> Coord:
-        return MemoryCoord(self.store)
+    def store(self, name: str) -> Store:
+        return MemoryStore(self.keyspace)
 
     async def depths(self) -> Mapping[str, QueueDepth]:
         return self.broker.depths()

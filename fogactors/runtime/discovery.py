@@ -123,7 +123,7 @@ def _not_running(link: Path, service: str = "") -> str:
 
 def with_instance(settings: Settings, url: str) -> Settings:
     """Return settings that use the instance at `url` as both broker and store."""
-    return replace(settings, bus=replace(settings.bus, url=url), coord=replace(settings.coord, url=url))
+    return replace(settings, bus=replace(settings.bus, url=url), store=replace(settings.store, url=url))
 
 
 # -- starting an instance

@@ -36,7 +36,7 @@ from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Report
 from fogactors.roles.tier_executor import EXECUTOR
 from fogactors.roles.tier_executor import tree as executor_tree
 from fogactors.runtime.connect import Embedded, Services, part_for, role_body
-from fogactors.store import Coord
+from fogactors.store import Store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.budget import MemoryBudget
@@ -122,7 +122,7 @@ class Program:
                 async with ActorSystem(events=events) as system:
                     served = tiers or context.tiers.names
                     if health is not None and settings.probe.port:
-                        await system.start(store_watch(context.coord, health))
+                        await system.start(store_watch(context.store, health))
                     await system.start(up_tree(context, roles, served, beside))
                     program = cls(settings, system, context, services, served)
                     context.health.program = OK
@@ -131,7 +131,7 @@ class Program:
                     await program.drain()
             finally:
                 with anyio.move_on_after(1.0, shield=True):
-                    await context.coord.close()
+                    await context.store.close()
 
     async def add(self, service: ServiceRoutes, registry: Registry) -> None:
         """Run the tasks of another service, too, by executors of its own.
@@ -141,7 +141,7 @@ class Program:
         """
         for finding in overlong(self.settings, registry):
             raise ConfigError(finding.text)
-        configs = executor_configs(self.settings, self.context.coord, service)
+        configs = executor_configs(self.settings, self.context.store, service)
         context = replace(self.context, service=service.service, registry=registry, executor=configs)
         for tier in self.tiers:
             await self.system.ref(ROOT).ask(StartChild(executor_tree(context, tier)), timeout=START_S)
@@ -153,12 +153,12 @@ class Program:
         scheduler = Scheduler(
             service=routes.service,
             declared=declared,
-            coord=context.coord,
-            client=ScheduleClient(context.coord),
+            store=context.store,
+            client=ScheduleClient(context.store),
             bus=bus,
             submitter=Submitter(
                 bus,
-                context.coord,
+                context.store,
                 context.tiers,
                 publish_timeout_s=settings.bus.publish_timeout_s,
                 max_time_limit_s=settings.bus.max_time_limit_s,
@@ -167,7 +167,7 @@ class Program:
             ),
             emit=self.system.events.emit,
             time_limit_s=settings.tasks.time_limit_s,
-            result_ttl_s=settings.coord.result_ttl_s,
+            result_ttl_s=settings.store.result_ttl_s,
             is_draining=self._drain_began.is_set,
         )
         tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=lambda: SchedulerActor(scheduler)))
@@ -195,23 +195,23 @@ class Program:
         settings = self.settings.bus
         bus = self.services.bus("submitter", max_body=settings.max_body_bytes)
         link = await self.system.start(with_link(self.context, "submitter", bus))
-        coord = self.services.coord("submitter")
+        store = self.services.store("submitter")
         try:
             async with Submitter(
                 bus,
-                coord,
+                store,
                 self.context.tiers,
                 publish_timeout_s=settings.publish_timeout_s,
                 max_time_limit_s=settings.max_time_limit_s,
-                idempotency_ttl_s=self.settings.coord.idempotency_ttl_s,
-                result_ttl_s=self.settings.coord.result_ttl_s,
+                idempotency_ttl_s=self.settings.store.idempotency_ttl_s,
+                result_ttl_s=self.settings.store.result_ttl_s,
                 history=self.settings.history.keep_s > 0,
             ) as submitter:
                 yield submitter
         finally:
             with anyio.CancelScope(shield=True):  # bounded by the link's own budget
                 await self.system.stop(link)
-                await coord.close()
+                await store.close()
 
     async def depths(self) -> Mapping[str, QueueDepth]:
         return await self.services.depths()
@@ -253,7 +253,7 @@ def role_context(
 ) -> RoleContext:
     """Return what roles are given, from the settings."""
     tasks, supervision = settings.tasks, settings.supervision
-    coord = services.coord("roles")
+    store = services.store("roles")
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
 
     def make_bus(name: str) -> Bus:
@@ -273,11 +273,11 @@ def role_context(
         service=service.service if service else "",
         tiers=tiers_of(settings),
         registry=registry,
-        coord=coord,
-        now=coord.clock.now,
+        store=store,
+        now=store.clock.now,
         make_bus=make_bus,
         make_pool=make_pool,
-        executor=executor_configs(settings, coord, service),
+        executor=executor_configs(settings, store, service),
         heartbeat=HeartbeatConfig(
             interval_s=beat.interval_s,
             ttl_s=beat.ttl_s,
@@ -302,7 +302,7 @@ def role_context(
 
 
 def executor_configs(
-    settings: Settings, coord: Coord, service: ServiceRoutes | None = None
+    settings: Settings, store: Store, service: ServiceRoutes | None = None
 ) -> Callable[[str], ExecutorConfig]:
     """Return a function that makes the configuration of a tier's executor, for the tasks of a service or of none."""
     executor, tasks = settings.executor, settings.tasks
@@ -322,13 +322,13 @@ def executor_configs(
             memory_mb=memory_mb or math.inf,
             unknown_for_s=tasks.unknown_for_s,
             limit_lease_s=tasks.limit_lease_s,
-            step_ttl_s=settings.coord.step_ttl_s,
+            step_ttl_s=settings.store.step_ttl_s,
             consumer_timeout_s=settings.bus.consumer_timeout_s,
-            result_ttl_s=settings.coord.result_ttl_s,
-            result_inline_bytes=settings.coord.result_inline_bytes,
+            result_ttl_s=settings.store.result_ttl_s,
+            result_inline_bytes=settings.store.result_inline_bytes,
             publish_timeout_s=settings.bus.publish_timeout_s,
             max_body_bytes=settings.bus.max_body_bytes,
-            now=coord.clock.now,
+            now=store.clock.now,
             routes=service,
             topology=service and service.topology,
             feed=service is None and executor.feed == "each",

@@ -13,10 +13,10 @@ import anyio
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.base import MAX_BODY, Bus
 from fogactors.config.settings import Settings
-from fogactors.errors import AccessRefused, BusUnavailable, CoordUnavailable
+from fogactors.errors import AccessRefused, BusUnavailable, StoreUnavailable
 from fogactors.messages import Command, ControlReply
 from fogactors.messaging.stores import close_store, make_store
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.commands import ANSWER_S, CommandClient
 
@@ -29,14 +29,14 @@ class Clients:
 
     settings: Settings
     kept_bus: Bus | None = None
-    kept_store: Coord | None = None
+    kept_store: Store | None = None
 
     def bus(self, name: str) -> AbstractAsyncContextManager[Bus]:
         """Provide a bus, as `open_bus` does. While the kept one is down, the attempt to connect says why."""
         bus = self.kept_bus
         return nullcontext(bus) if bus is not None and bus.is_open else open_bus(self.settings, name)
 
-    def store(self, name: str) -> AbstractAsyncContextManager[Coord]:
+    def store(self, name: str) -> AbstractAsyncContextManager[Store]:
         """Provide a client of the store, as `open_store` does."""
         return open_store(self.settings, name, self.kept_store)
 
@@ -72,29 +72,29 @@ def broker_error(error: BusUnavailable | AccessRefused) -> BusUnavailable | Acce
 
 
 @asynccontextmanager
-async def open_store(settings: Settings, name: str, kept: Coord | None = None) -> AsyncGenerator[Coord]:
-    """Connect to the store; `name` is the connection's name, behind the node's. Raises `CoordUnavailable`,
-    `CoordRefused`. A `kept` client is used instead of a new one, and stays open."""
-    coord = kept or make_store(settings.coord.url, f"{settings.node.name}-{name}")
+async def open_store(settings: Settings, name: str, kept: Store | None = None) -> AsyncGenerator[Store]:
+    """Connect to the store; `name` is the connection's name, behind the node's. Raises `StoreUnavailable`,
+    `StoreRejected`. A `kept` client is used instead of a new one, and stays open."""
+    store = kept or make_store(settings.store.url, f"{settings.node.name}-{name}")
     try:
         try:
-            await coord.open()
-        except CoordUnavailable as error:
-            raise _store_error(error, settings.coord.url) from error
-        yield coord
+            await store.open()
+        except StoreUnavailable as error:
+            raise _store_error(error, settings.store.url) from error
+        yield store
     finally:
         if kept is None:
-            await close_store(coord)
+            await close_store(store)
 
 
-def _store_error(error: CoordUnavailable, url: str) -> CoordUnavailable:
+def _store_error(error: StoreUnavailable, url: str) -> StoreUnavailable:
     if not url.startswith("redis"):
         return error
     # The client's own text names classes and errno, and is the only place with the cause.
     text, parts = str(error), urlsplit(url)
     refused = "refused" in text or "Connect call failed" in text
     why = "refused the connection" if refused else f"cannot be reached: {text.rpartition('Error: ')[2]}"
-    return CoordUnavailable(f"Redis at {parts.hostname or 'localhost'}:{parts.port or 6379} {why} ([coord] url)")
+    return StoreUnavailable(f"Redis at {parts.hostname or 'localhost'}:{parts.port or 6379} {why} ([store] url)")
 
 
 # -- running roles and tasks
@@ -122,15 +122,15 @@ async def tracking(settings: Settings) -> AsyncGenerator[Tracker]:
     broker is down.
     """
     bus = _BackgroundBus(settings.bus.url, name=f"{settings.node.name}/order")
-    coord = make_store(settings.coord.url, f"{settings.node.name}-order")
+    store = make_store(settings.store.url, f"{settings.node.name}-order")
     async with anyio.create_task_group() as beside:
         beside.start_soon(bus.connect, settings)
         try:
-            yield Tracker(bus, coord, result_ttl_s=settings.coord.result_ttl_s)
+            yield Tracker(bus, store, result_ttl_s=settings.store.result_ttl_s)
         finally:
             with anyio.move_on_after(_CLOSE_S, shield=True):
                 await bus.close()
-                await coord.close()
+                await store.close()
             beside.cancel_scope.cancel()
 
 

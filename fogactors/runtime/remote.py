@@ -23,15 +23,15 @@ from fogactors.errors import (
     AccessRefused,
     BusError,
     BusUnavailable,
-    CoordRefused,
-    CoordUnavailable,
     FogError,
     StoppedAtBoot,
+    StoreRejected,
+    StoreUnavailable,
     TopologyMismatch,
 )
 from fogactors.messaging.stores import make_store
 from fogactors.runtime.reach import broker_error
-from fogactors.store import Coord
+from fogactors.store import Store
 from fogactors.wire import Topology
 
 LOOK_EVERY_S: Final = 1.0
@@ -64,7 +64,7 @@ class Remote:
         Raises:
             BusUnavailable: There is no broker after `boot_wait_s`.
             AccessRefused: The broker refuses the login after `setup_wait_s`.
-            CoordRefused: Redis does.
+            StoreRejected: Redis does.
             TopologyMismatch: Something is missing after `setup_wait_s`, or has another type.
             StoppedAtBoot: `stop` was set.
         """
@@ -98,8 +98,8 @@ class Remote:
     def bus(self, name: str, *, max_body: int) -> Bus:
         return AmqpBus(self._settings.bus.url, name=f"{self._settings.node.name}/{name}", max_body=max_body)
 
-    def coord(self, name: str) -> Coord:
-        return make_store(self._settings.coord.url, f"{self._settings.node.name}-{name}")
+    def store(self, name: str) -> Store:
+        return make_store(self._settings.store.url, f"{self._settings.node.name}-{name}")
 
     async def depths(self) -> Mapping[str, QueueDepth]:
         now = time.monotonic()
@@ -171,21 +171,21 @@ async def _see_topology(bus: Bus, wanted: Topology) -> None:
 
 
 async def _await_redis(settings: Settings) -> None:
-    """Wait until Redis accepts the login, but not for an unavailable one. Raises `CoordRefused` after
+    """Wait until Redis accepts the login, but not for an unavailable one. Raises `StoreRejected` after
     `setup_wait_s`."""
     backoff, tries = Backoff(first_s=0.2, max_s=2.0, jitter=0.2), 0
     set_up = anyio.current_time() + settings.bus.setup_wait_s
     while True:
-        coord = make_store(settings.coord.url, f"{settings.node.name}-boot")
+        store = make_store(settings.store.url, f"{settings.node.name}-boot")
         try:
-            with suppress(CoordUnavailable):
-                await coord.open(timeout=2.0)
+            with suppress(StoreUnavailable):
+                await store.open(timeout=2.0)
             return
-        except CoordRefused:  # the user may not exist yet
+        except StoreRejected:  # the user may not exist yet
             if anyio.current_time() >= set_up:
                 raise
         finally:
-            with anyio.move_on_after(1.0, shield=True), suppress(CoordUnavailable):
-                await coord.close()
+            with anyio.move_on_after(1.0, shield=True), suppress(StoreUnavailable):
+                await store.close()
         await anyio.sleep(backoff.delay(tries, random.Random()))  # noqa: S311 - jitter
         tries += 1

@@ -66,7 +66,7 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
     """Return a tree with an executor for each tier and a reaper, each in a process that is restarted when it ends."""
     ours = {
         "FOGACTORS_BUS__URL": settings.bus.url,
-        "FOGACTORS_COORD__URL": settings.coord.url,
+        "FOGACTORS_STORE__URL": settings.store.url,
         "FOGACTORS_LOG__LEVEL": settings.log.level,
         "FOGACTORS_PROBE__PORT": "0",  # several processes cannot share a port, and these are supervised
     }

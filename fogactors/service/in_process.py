@@ -14,7 +14,7 @@ from fogactors.errors import ConfigError
 from fogactors.messages import Task
 from fogactors.messaging.event import group_queue
 from fogactors.runtime.discovery import find
-from fogactors.store import Coord
+from fogactors.store import Store
 from fogactors.tasks.correlation import causation_id
 from fogactors.tasks.routes import ServiceRoutes
 from fogactors.wire.codec import decode
@@ -47,7 +47,7 @@ class Fallback:
 
 
 async def report_unfinished(
-    broker: MemoryBroker, store: Coord, routes: ServiceRoutes, subscriptions: Iterable[tuple[str, str]]
+    broker: MemoryBroker, store: Store, routes: ServiceRoutes, subscriptions: Iterable[tuple[str, str]]
 ) -> None:
     """Log the queued and delayed work of a service that has stopped.
 

@@ -29,7 +29,7 @@ _NAME: Final = re.compile(r"[\w.:@-]{1,100}", re.ASCII)
 class Schedules:
     """The schedules of one service.
 
-    The `async` methods raise `ScheduleError` for a name that does not exist, `CoordUnavailable`, and `ConfigError` if
+    The `async` methods raise `ScheduleError` for a name that does not exist, `StoreUnavailable`, and `ConfigError` if
     the service is not connected.
     """
 

@@ -57,8 +57,8 @@ from fogactors.calls import Function, from_json
 from fogactors.errors import (
     BusError,
     ConfigError,
-    CoordUnavailable,
     ScheduleError,
+    StoreUnavailable,
     TaskDefinitionError,
     TopologyMismatch,
 )
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from fogactors.service.schedules import Schedules
     from fogactors.store.flows import FlowStore
     from fogactors.tasks.client.submitter import Submitter
-    from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.tasks.flows.submit import Submission
@@ -241,7 +241,7 @@ class Service:
         url: of the broker, `amqp://user:password@host1,host2/%2Ffog`; by default what `actors.toml` and the variables
             `FOGACTORS_BUS__URL` and `FOGACTORS_URL` say. Without them the service uses its `fogactors up`, or runs in
             this process if it has never had one. `memory://` always selects this process.
-        store: of Redis, `redis://user:password@host/0`, likewise; `FOGACTORS_COORD__URL`.
+        store: of Redis, `redis://user:password@host/0`, likewise; `FOGACTORS_STORE__URL`.
 
     Attributes:
         task: makes a function a task of this service, as `fogactors.task` does: `@shop.task(tier="heavy")`.
@@ -577,7 +577,7 @@ class Service:
         host = _host.get(None) or next(iter(_remote_hosts), None)
         if host is not None and self in host.services:
             return host.settings
-        env = with_urls(os.environ, bus=self.url, coord=self.store)
+        env = with_urls(os.environ, bus=self.url, store=self.store)
         settings = await self.discover(load(host and host.config, env, default_ok=True))
         return host.settings if host is not None and settings.is_unconfigured else settings
 
@@ -630,14 +630,14 @@ class Service:
                 program = await stack.enter_async_context(
                     Program.start(settings, WORK, registry=self.registry, service=routes, events=events)
                 )
-            coord = make_store(settings.coord.url, who)
-            stack.push_async_callback(close_store, coord)
+            store = make_store(settings.store.url, who)
+            stack.push_async_callback(close_store, store)
             session = await stack.enter_async_context(
                 Session.open(bus.url, who, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes)
             )
-            if is_up := settings.coord.url.startswith("amqp"):  # only the broker of `fogactors up` has a store
-                with suppress(CoordUnavailable):
-                    await coord.check_writable()
+            if is_up := settings.store.url.startswith("amqp"):  # only the broker of `fogactors up` has a store
+                with suppress(StoreUnavailable):
+                    await store.check_writable()
             serving = await stack.enter_async_context(AsyncExitStack())
             if is_alone:
                 await serving.enter_async_context(self.serving(session))
@@ -647,12 +647,12 @@ class Service:
                 await _warn_without_worker(session, routes)
             submitter = Submitter(
                 session.bus,
-                coord,
+                store,
                 tiers_of(settings),
                 publish_timeout_s=bus.publish_timeout_s,
                 max_time_limit_s=bus.max_time_limit_s,
-                idempotency_ttl_s=settings.coord.idempotency_ttl_s,
-                result_ttl_s=settings.coord.result_ttl_s,
+                idempotency_ttl_s=settings.store.idempotency_ttl_s,
+                result_ttl_s=settings.store.result_ttl_s,
                 routes=routes,
                 scope=self.name,
                 history=settings.history.keep_s > 0 and not is_alone,
@@ -660,7 +660,7 @@ class Service:
             )
             await stack.enter_async_context(submitter)
             if program is None:
-                yield Link(submitter, session, ScheduleClient(coord))
+                yield Link(submitter, session, ScheduleClient(store))
                 return
             if self.registry.names():
                 await self.start_scheduler(program)
@@ -669,12 +669,12 @@ class Service:
                 await program.drain()
                 await serving.aclose()
                 groups = [(each.group, each.pattern) for each in self._subscriptions]
-                await report_unfinished(embedded_broker(bus.url), coord, routes, groups)
+                await report_unfinished(embedded_broker(bus.url), store, routes, groups)
 
             _log.warning("service %s runs in memory and is not durable; use `fogactors up` to keep its work", self.name)
             check = Fallback(self.name, self._origin).check if settings.is_unconfigured else lambda: None
             with self.at_home():
-                yield Link(submitter, session, ScheduleClient(coord), drain, check)
+                yield Link(submitter, session, ScheduleClient(store), drain, check)
 
     # -- for workers
 
@@ -779,7 +779,7 @@ class Service:
         """End a task as `cancelled`, wherever it is; see `Handle.cancel`."""
         return await self._run(lambda link: link.submitter.cancel(task_id, name=name))
 
-    async def where(self, task_id: str) -> Whereabouts:
+    async def where(self, task_id: str) -> TaskStatus:
         """Return where a task is; see `Handle.status`."""
         return await self._run(lambda link: link.submitter.where(task_id))
 

@@ -1,8 +1,8 @@
-"""The coordination store: results, idempotency keys, the index of dead letters, notices, leases, groups, heartbeats."""
+"""The store: results, idempotency keys, the index of dead letters, notices, leases, groups, heartbeats."""
 
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import LetterIndex, ParkedLetter
-from fogactors.store.memory import MemoryCoord, MemoryStore
+from fogactors.store.memory import Keyspace, MemoryStore
 from fogactors.store.types import (
     CANCEL_KEEP_S,
     CLUSTER_MASTER,
@@ -12,16 +12,16 @@ from fogactors.store.types import (
     AttemptStart,
     BeatWriter,
     Claim,
-    Coord,
     Lease,
     Notices,
     Recorded,
+    Store,
     done_channel,
 )
 
 __all__ = [
     "AttemptStart",
-    "Coord",
+    "Store",
     "Lease",
     "Claim",
     "Clock",
@@ -36,6 +36,6 @@ __all__ = [
     "CLUSTER_STOPPING",
     "RESULT_TTL_S",
     "done_channel",
-    "MemoryCoord",
     "MemoryStore",
+    "Keyspace",
 ]

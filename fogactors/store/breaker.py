@@ -13,17 +13,17 @@ from uuid import uuid4
 
 import anyio
 
-from fogactors.errors import CoordError, WireError
+from fogactors.errors import StoreError, WireError
 from fogactors.messages import Task, TaskResult
 from fogactors.store.clock import Clock
-from fogactors.store.types import AttemptStart, Coord, Recorded
+from fogactors.store.types import AttemptStart, Recorded, Store
 from fogactors.tasks.events import ResultUnrecorded
 
-COORD_TIMEOUT_S: Final = 1.0
+STORE_TIMEOUT_S: Final = 1.0
 """The deadline of one call."""
 ASK_AGAIN_S: Final = 1.0
 """The time between two calls to an unavailable store. All calls in between fail at once: with a store that hangs, every
-task would otherwise keep its slot for `COORD_TIMEOUT_S`."""
+task would otherwise keep its slot for `STORE_TIMEOUT_S`."""
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A start of no task. Writing it shows that results can be written."""
@@ -31,7 +31,7 @@ _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 T = TypeVar("T")
 
 
-class Store:
+class GuardedStore:
     """The store, as one executor uses it.
 
     It emits a `ResultUnrecorded` when the store becomes unavailable, and another one when it has recovered.
@@ -42,14 +42,14 @@ class Store:
 
     def __init__(
         self,
-        coord: Coord,
+        store: Store,
         *,
         worker: str,
         emit: Callable[[object], None],
         now: Callable[[], datetime],
         result_ttl_s: float,
     ) -> None:
-        self._coord = coord
+        self._store = store
         self._worker = worker
         self._emit = emit
         self._now = now
@@ -61,7 +61,7 @@ class Store:
     @property
     def clock(self) -> Clock:
         """The store's clock."""
-        return self._coord.clock
+        return self._store.clock
 
     @property
     def is_unavailable(self) -> bool:
@@ -74,15 +74,15 @@ class Store:
 
     async def read_clock(self) -> None:
         """Read the store's clock. If it does not answer, the next heartbeat reads it."""
-        await self._ask(self._coord.read_clock, reads=True)
+        await self._ask(self._store.read_clock, reads=True)
 
     async def record(self, result: TaskResult) -> Recorded | None:
         """Store a result. Return `None` if the store is unavailable."""
-        return await self._ask(lambda: self._coord.record(result, ttl_s=self._result_ttl_s))
+        return await self._ask(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
     async def record_new(self, results: Sequence[TaskResult]) -> list[int]:
-        """Store several results at once, as `Coord.record_new` does. Return the positions of those not stored."""
-        others = await self._ask(lambda: self._coord.record_new(results, ttl_s=self._result_ttl_s))
+        """Store several results at once, as `Store.record_new` does. Return the positions of those not stored."""
+        others = await self._ask(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
         return list(range(len(results))) if others is None else others
 
     async def result(self, task: Task) -> TaskResult | None:
@@ -91,7 +91,7 @@ class Store:
         Return `None` if there is none, or if the store does not answer. Then the task may run twice, but it has one
         result.
         """
-        result = await self._ask(lambda: self._coord.result(task.id), reads=True)
+        result = await self._ask(lambda: self._store.result(task.id), reads=True)
         return result if result is not None and result.generation >= task.generation else None
 
     def start_of(self, task: Task) -> AttemptStart:
@@ -105,24 +105,24 @@ class Store:
         )
 
     async def begin(self, start: AttemptStart, limit_s: float) -> int | None:
-        """Count the start of an attempt that takes at most `limit_s` seconds, as `Coord.begin` does.
+        """Count the start of an attempt that takes at most `limit_s` seconds, as `Store.begin` does.
 
         Return `None` if the store does not answer; the attempt may run then.
         """
-        return await self._ask(lambda: self._coord.begin(start, ttl_s=self._result_ttl_s + limit_s))
+        return await self._ask(lambda: self._store.begin(start, ttl_s=self._result_ttl_s + limit_s))
 
     async def release_start(self, start: AttemptStart) -> None:
         """Release a start, so that it does not count as a crash.
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """
-        with anyio.move_on_after(COORD_TIMEOUT_S), suppress(CoordError):
-            await self._coord.release_start(start)
+        with anyio.move_on_after(STORE_TIMEOUT_S), suppress(StoreError):
+            await self._store.release_start(start)
 
     async def check_recovery(self) -> None:
         """Ask an unavailable store whether it has recovered, so that this is noticed without any task."""
         if self._unavailable:
-            await self._ask(lambda: self._coord.begin(_PROBE, ttl_s=1.0))
+            await self._ask(lambda: self._store.begin(_PROBE, ttl_s=1.0))
 
     async def _ask(self, question: Callable[[], Awaitable[T]], *, reads: bool = False) -> T | None:
         if self._unavailable:
@@ -130,16 +130,16 @@ class Store:
             if reads or now < self._ask_again_at:  # reads do not show that the store accepts writes
                 return None
             # Later calls fail at once while this one waits for its answer.
-            self._ask_again_at = now + COORD_TIMEOUT_S + ASK_AGAIN_S
+            self._ask_again_at = now + STORE_TIMEOUT_S + ASK_AGAIN_S
         answer: T | None = None
-        error = f"silent for {COORD_TIMEOUT_S:g} s"
+        error = f"silent for {STORE_TIMEOUT_S:g} s"
         # Not fail_after, which costs twice as much.
-        with anyio.move_on_after(COORD_TIMEOUT_S):
+        with anyio.move_on_after(STORE_TIMEOUT_S):
             try:
                 answer, error = await question(), ""
             except WireError:  # the store did answer, but the answer cannot be read
                 error = ""
-            except CoordError as unavailable:  # or refused: a missing permission must not fail the tasks
+            except StoreError as unavailable:  # or refused: a missing permission must not fail the tasks
                 error = str(unavailable) or type(unavailable).__name__
         if error or not reads:  # a full store still answers reads
             self._report(error)

@@ -1,4 +1,4 @@
-"""The coordination store on Redis 8.
+"""The store on Redis 8.
 
 | key | type | content |
 |---|---|---|
@@ -44,7 +44,7 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from fogactors.errors import CoordRefused, CoordUnavailable, LeaseLost, WireError
+from fogactors.errors import LeaseLost, StoreRejected, StoreUnavailable, WireError
 from fogactors.messages import Beat, TaskResult
 from fogactors.store import scripts
 from fogactors.store.clock import Clock, clock_of
@@ -96,10 +96,10 @@ SILENCE_S: Final = 3.0
 """Seconds without even an answer to a ping, after which a listener has lost the store."""
 
 
-class RedisCoord:
-    """A client of the store. Implements `Coord`, which describes the methods.
+class RedisStore:
+    """A client of the store. Implements `Store`, which describes the methods.
 
-    All methods raise `CoordRefused` for errors that waiting does not fix: a wrong password or a missing permission.
+    All methods raise `StoreRejected` for errors that waiting does not fix: a wrong password or a missing permission.
 
     Args:
         url: `redis://user:password@host:6379/0`.
@@ -130,7 +130,7 @@ class RedisCoord:
                 async with self._reach("connect to Redis"):
                     await self._read_clock()
         except TimeoutError:
-            raise CoordUnavailable(f"Redis did not answer within {timeout:g} s") from None
+            raise StoreUnavailable(f"Redis did not answer within {timeout:g} s") from None
 
     async def close(self) -> None:
         self._closed = True
@@ -163,10 +163,10 @@ class RedisCoord:
         What this user may not ask for is missing.
         """
         found: dict[str, Any] = {}
-        with suppress(CoordRefused):
+        with suppress(StoreRejected):
             async with self._reach("describe Redis"):
                 found |= await self._client.info()
-        with suppress(CoordRefused):
+        with suppress(StoreRejected):
             async with self._reach("read the settings of Redis"):
                 found |= await self._client.config_get("appendfsync")
         return found
@@ -339,7 +339,7 @@ class RedisCoord:
     @contextmanager
     def _bounded(self, what: str) -> Generator[None]:
         if self._closed:  # redis-py would connect again
-            raise CoordUnavailable(f"{what}: this client is closed")
+            raise StoreUnavailable(f"{what}: this client is closed")
         with _in_time(what), _translated(what):
             yield
 
@@ -378,7 +378,7 @@ class _Notices:
     async def _ping(self) -> None:
         silent_s = anyio.current_time() - self._heard_at
         if silent_s > SILENCE_S:
-            raise CoordUnavailable(f"listen: nothing came from Redis for {silent_s:.1f} s")
+            raise StoreUnavailable(f"listen: nothing came from Redis for {silent_s:.1f} s")
         await self._pubsub.ping()  # pyright: ignore[reportUnknownMemberType]
 
 
@@ -432,7 +432,7 @@ class _BeatWriter:
     @contextmanager
     def _reach(self, what: str) -> Generator[None]:
         if self._closed:  # redis-py would connect again
-            raise CoordUnavailable(f"{what}: this writer is closed")
+            raise StoreUnavailable(f"{what}: this writer is closed")
         with _translated(what):
             yield
 
@@ -449,21 +449,21 @@ def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
 
 @contextmanager
 def _translated(what: str) -> Generator[None]:
-    """Raise the errors of redis-py as `CoordRefused` or `CoordUnavailable`, with `what` was attempted."""
+    """Raise the errors of redis-py as `StoreRejected` or `StoreUnavailable`, with `what` was attempted."""
     try:
         yield
     except (AuthenticationError, NoPermissionError) as error:
-        raise CoordRefused(f"{what}: Redis refuses: {error}") from error
+        raise StoreRejected(f"{what}: Redis refuses: {error}") from error
     except (RedisError, OSError) as error:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
-            raise CoordRefused(f"{what}: Redis shows a certificate that is not trusted: {error}") from error
+            raise StoreRejected(f"{what}: Redis shows a certificate that is not trusted: {error}") from error
         if "NOPERM" in str(error) or "ACL failure" in str(error):  # from a script it is a plain ResponseError
-            raise CoordRefused(f"{what}: Redis refuses: {error}") from error
-        raise CoordUnavailable(f"{what}: {type(error).__name__}: {error}") from error
+            raise StoreRejected(f"{what}: Redis refuses: {error}") from error
+        raise StoreUnavailable(f"{what}: {type(error).__name__}: {error}") from error
     except RuntimeError as error:
         if not _is_closed_transport(error):
             raise
-        raise CoordUnavailable(f"{what}: the connection to Redis was closed") from error
+        raise StoreUnavailable(f"{what}: the connection to Redis was closed") from error
 
 
 @contextmanager
@@ -472,7 +472,7 @@ def _in_time(what: str) -> Generator[None]:
         with anyio.fail_after(CALL_TIMEOUT_S):
             yield
     except TimeoutError:
-        raise CoordUnavailable(f"{what}: Redis did not answer within {CALL_TIMEOUT_S:g} s") from None
+        raise StoreUnavailable(f"{what}: Redis did not answer within {CALL_TIMEOUT_S:g} s") from None
 
 
 @contextmanager

@@ -62,7 +62,7 @@ class ParkedLetter(Struct, kw_only=True, omit_defaults=True):
 
 @runtime_checkable
 class LetterIndex(Protocol):
-    """A client of the index. All methods raise `CoordUnavailable`."""
+    """A client of the index. All methods raise `StoreUnavailable`."""
 
     async def position(self) -> int | None:
         """Return the stream offset up to which all records are applied, or `None` for an empty index."""

@@ -7,7 +7,7 @@ is the place of one member in the results of a gather. The flow's own end is the
                                           after   START  1      1                   -1
                                           slot           -1:0   -1:1                END
 
-There is no method to end a step. `Coord.record`, `record_new` and `cancel` recognize a step by its id, and do this in
+There is no method to end a step. `Store.record`, `record_new` and `cancel` recognize a step by its id, and do this in
 the same atomic operation that stores its result, so it does not matter who records it:
 
 - A step that succeeded fills its slot, and the steps after it become ready. Any other fills its `error_slot`.
@@ -145,7 +145,7 @@ class StepStatus(Struct, frozen=True):
 
 
 class FlowStore(Protocol):
-    """The flows in the store. Every method is safe to repeat, and raises `CoordUnavailable`."""
+    """The flows in the store. Every method is safe to repeat, and raises `StoreUnavailable`."""
 
     async def add(self, head: FlowHead, nodes: Sequence[Node], lease_s: float) -> bool:
         """Add the next nodes to a flow. Return false, and add nothing, if the flow has ended.

@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
-from fogactors.errors import CoordUnavailable
+from fogactors.errors import StoreUnavailable
 from fogactors.journal import Journal
 
 KEEP_S: Final = 7 * 24 * 3600.0
@@ -47,7 +47,7 @@ class Page(Struct, frozen=True):
 
 
 class History(Protocol):
-    """A client of the log. All methods raise `CoordUnavailable`."""
+    """A client of the log. All methods raise `StoreUnavailable`."""
 
     async def append(self, chunk: bytes) -> None:
         """Append a chunk, and delete the oldest ones beyond the limits. After a lost answer it may be there twice."""
@@ -66,7 +66,7 @@ class History(Protocol):
 
 
 class HistoryLog:
-    """The log that all clients of a `MemoryStore` share. With a journal the chunks are only on disk."""
+    """The log that all clients of a `Keyspace` share. With a journal the chunks are only on disk."""
 
     def __init__(self) -> None:
         self._limits: tuple[float, int] | None = None
@@ -84,7 +84,7 @@ class HistoryLog:
 
     def append(self, chunk: bytes) -> None:
         if self._journal is not None and self._journal.trouble:  # with a full disk chunks would pile up in memory
-            raise CoordUnavailable(self._journal.trouble)
+            raise StoreUnavailable(self._journal.trouble)
         position = max(self._last + 1, time.time_ns() // 1000)
         self._count(position, len(chunk))
         if self._journal is None:

@@ -22,7 +22,7 @@ from msgspec import Struct, field
 from msgspec.structs import astuple
 
 if TYPE_CHECKING:
-    from fogactors.store.memory import MemoryStore
+    from fogactors.store.memory import Keyspace
 
 # The clients work on the store's private state, as in `memory.py`.
 # pyright: reportPrivateUsage=false
@@ -91,7 +91,7 @@ class Wait(Struct, frozen=True):
 
 
 class Limits(Protocol):
-    """The limits of all tasks. Every method raises `CoordUnavailable`."""
+    """The limits of all tasks. Every method raises `StoreUnavailable`."""
 
     async def acquire(self, permit: Permit) -> Wait | None:
         """Take a permit and return `None`, or put the ticket on the waiting list.
@@ -150,9 +150,9 @@ class LimitState(Struct):
 
 
 class MemoryLimits:
-    """One client's access to the limits of a `MemoryStore`. Implements `Limits`."""
+    """One client's access to the limits of a `Keyspace`. Implements `Limits`."""
 
-    def __init__(self, store: MemoryStore, reach: Callable[..., Awaitable[object]]) -> None:
+    def __init__(self, store: Keyspace, reach: Callable[..., Awaitable[object]]) -> None:
         self._store = store
         self._reach = reach
 

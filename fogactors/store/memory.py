@@ -1,6 +1,6 @@
-"""The coordination store in memory, for tests and for programs that run in one process.
+"""The store in memory, for tests and for programs that run in one process.
 
-Several `MemoryCoord` of one `MemoryStore` see each other like several clients of one Redis. Use them from one event
+Several `MemoryStore` of one `Keyspace` see each other like several clients of one Redis. Use them from one event
 loop at a time; only a beat writer may be used from another thread.
 """
 
@@ -25,7 +25,7 @@ from anyio.lowlevel import checkpoint
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 from msgspec import structs
 
-from fogactors.errors import CoordUnavailable, LeaseLost
+from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.journal import Journal
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
 from fogactors.store.clock import Clock
@@ -119,7 +119,7 @@ class _Expiring(Generic[T]):
         return [(key, value, due - now) for key, (due, value) in self._entries.items() if due > now]
 
 
-class MemoryStore:
+class Keyspace:
     """The state that clients share, with the failures of a Redis as switches.
 
     Args:
@@ -127,8 +127,8 @@ class MemoryStore:
             must not end a lease.
 
     Attributes:
-        away: every method of every client raises `CoordUnavailable`. The state is kept.
-        full: writes that need memory raise `CoordUnavailable`, as on a Redis that has reached `maxmemory`. Reading,
+        away: every method of every client raises `StoreUnavailable`. The state is kept.
+        full: writes that need memory raise `StoreUnavailable`, as on a Redis that has reached `maxmemory`. Reading,
             renewing, releasing and notifying work.
         drop_notices: notices are lost without an error, as for a listener that is reconnecting.
         relay: also gets each notice, with its channel: for listeners in other processes.
@@ -209,9 +209,9 @@ class MemoryStore:
             self._journal.put("group", group, msgspec.json.encode(members))
 
     async def saved(self) -> None:
-        """Wait until all changes are saved, if they are. Raises `CoordUnavailable`."""
+        """Wait until all changes are saved, if they are. Raises `StoreUnavailable`."""
         if self._journal is not None and (error := await self._journal.saved()):
-            raise CoordUnavailable(error)
+            raise StoreUnavailable(error)
 
     def expire_now(
         self,
@@ -260,11 +260,11 @@ class MemoryStore:
         }
 
     def check(self, *, storing: bool = False) -> None:
-        """Raise `CoordUnavailable` if a Redis in this state would not answer, or refuse."""
+        """Raise `StoreUnavailable` if a Redis in this state would not answer, or refuse."""
         if self.away:
-            raise CoordUnavailable("the coordination store cannot be reached")
+            raise StoreUnavailable("the store cannot be reached")
         if storing and self.full:
-            raise CoordUnavailable("the coordination store is full and takes no writes")
+            raise StoreUnavailable("the store is full and takes no writes")
 
     def result(self, task_id: str) -> TaskResult | None:
         body = self._results.get(task_id)
@@ -300,14 +300,14 @@ class MemoryStore:
             return frozenset(self._broker_beats.values())
 
 
-class MemoryCoord:
-    """A client of a `MemoryStore`. Implements `Coord`, which describes the methods.
+class MemoryStore:
+    """A client of a `Keyspace`. Implements `Store`, which describes the methods.
 
     Each call lets other tasks run before it acts, so that races between clients of a Redis can happen here, too. After
     that it does not wait, so it is atomic.
     """
 
-    def __init__(self, store: MemoryStore, clock: Clock | None = None) -> None:
+    def __init__(self, store: Keyspace, clock: Clock | None = None) -> None:
         self._store = store
         self._clock = clock or Clock(is_shared=True)
         self._closed = False
@@ -319,10 +319,10 @@ class MemoryCoord:
         self.steps = MemorySteps(store, self._reach)
         self.history = MemoryHistory(store._history, self._reach)
 
-    async def _reach(self, *, storing: bool = False) -> MemoryStore:
+    async def _reach(self, *, storing: bool = False) -> Keyspace:
         await checkpoint()
         if self._closed:
-            raise CoordUnavailable("this client of the coordination store is closed")
+            raise StoreUnavailable("this client of the store is closed")
         self._store.check(storing=storing)
         return self._store
 
@@ -552,7 +552,7 @@ class _Notices:
 class _BeatWriter:
     """Implements `BeatWriter`."""
 
-    def __init__(self, store: MemoryStore) -> None:
+    def __init__(self, store: Keyspace) -> None:
         self._store = store
         self._closed = False
 
@@ -581,7 +581,7 @@ class _BeatWriter:
 
     def _check(self) -> None:
         if self._closed:
-            raise CoordUnavailable("this beat writer is closed")
+            raise StoreUnavailable("this beat writer is closed")
         self._store.check(storing=True)
 
 

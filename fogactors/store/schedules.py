@@ -115,7 +115,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
 
 
 class ScheduleStore(Protocol):
-    """The schedules of all services. All methods raise `CoordError`."""
+    """The schedules of all services. All methods raise `StoreError`."""
 
     async def get(self, schedule_id: str) -> Schedule | None:
         """Return a schedule, if it exists. Raises `WireError` if it cannot be read."""
@@ -146,7 +146,7 @@ def service_of(schedule_id: str) -> str:
 
 
 class ScheduleTable:
-    """The schedules that all clients of a `MemoryStore` share."""
+    """The schedules that all clients of a `Keyspace` share."""
 
     def __init__(self) -> None:
         self.bodies: dict[str, bytes] = {}

@@ -14,14 +14,14 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
-    from fogactors.store.memory import MemoryStore
+    from fogactors.store.memory import Keyspace
 
 STEP_TTL_S: Final = 7 * 24 * 3600.0
 """Seconds that the steps of an unfinished task are kept by default: as long as a dead letter."""
 
 
 class Steps(Protocol):
-    """The finished steps of all tasks. Values are JSON. Every method is idempotent, and raises `CoordUnavailable`."""
+    """The finished steps of all tasks. Values are JSON. Every method is idempotent, and raises `StoreUnavailable`."""
 
     async def get(self, task_id: str, name: str) -> str | None:
         """Return the value of a step, or `None` if it has not finished."""
@@ -37,9 +37,9 @@ class Steps(Protocol):
 
 
 class MemorySteps:
-    """One client's access to the steps of a `MemoryStore`. Implements `Steps`."""
+    """One client's access to the steps of a `Keyspace`. Implements `Steps`."""
 
-    def __init__(self, store: MemoryStore, reach: Callable[..., Awaitable[object]]) -> None:
+    def __init__(self, store: Keyspace, reach: Callable[..., Awaitable[object]]) -> None:
         self._store = store
         self._reach = reach
 

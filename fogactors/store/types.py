@@ -1,7 +1,7 @@
-"""The protocol of the coordination store. `memory.py` and `redis.py` implement it.
+"""The protocol of the store. `memory.py` and `redis.py` implement it.
 
 The store holds small things: results, idempotency keys, leases, memberships, heartbeats. A notice may be lost; it only
-makes its listener look sooner. Every method raises `CoordUnavailable` while the store cannot be reached.
+makes its listener look sooner. Every method raises `StoreUnavailable` while the store cannot be reached.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CANCEL_KEEP_S = 7 * 24 * 3600.0
 """Seconds that a cancellation is kept by default. Longer than a result, because a task may be delayed for days."""
 
 UNCOUNTED: Final = -1
-"""The answer of `Coord.begin` from a store that does not count: the attempt may run."""
+"""The answer of `Store.begin` from a store that does not count: the attempt may run."""
 
 # The keys of the RabbitMQ cluster. Those under `rabbitmq:` are the names and types of the shell-script scheduler that
 # fogactors replaces, so that existing scripts still find them.
@@ -106,7 +106,7 @@ class Notices(Protocol):
     """A subscription: `async for payload in notices`. It ends only when it is closed.
 
     After a short break of the connection it continues, without the notices sent meanwhile. After a long one it raises
-    `CoordUnavailable`; then subscribe again.
+    `StoreUnavailable`; then subscribe again.
     """
 
     def __aiter__(self) -> Notices: ...
@@ -114,10 +114,10 @@ class Notices(Protocol):
 
 
 class BeatWriter(Protocol):
-    """A blocking client that writes heartbeats, for a thread of its own. All methods raise `CoordUnavailable`."""
+    """A blocking client that writes heartbeats, for a thread of its own. All methods raise `StoreUnavailable`."""
 
     def read_clock(self) -> None:
-        """Do the same as `Coord.read_clock`."""
+        """Do the same as `Store.read_clock`."""
         ...
 
     def write(self, beat: Beat, ttl_s: float) -> None:
@@ -136,7 +136,7 @@ class BeatWriter(Protocol):
 
 
 @runtime_checkable
-class Coord(Protocol):
+class Store(Protocol):
     """A client of the store."""
 
     async def open(self, timeout: float = 10.0) -> None: ...
@@ -152,7 +152,7 @@ class Coord(Protocol):
         ...
 
     async def check_writable(self) -> None:
-        """Raise `CoordUnavailable` with the reason if the store takes no writes: it is full, a replica, or its disk
+        """Raise `StoreUnavailable` with the reason if the store takes no writes: it is full, a replica, or its disk
         fails. Writes nothing, but needs the permission to write heartbeats."""
         ...
 

@@ -144,7 +144,7 @@ class Context(Reporting):
         Raises:
             TaskDefinitionError: the name is invalid or used twice, or the task runs in a worker process.
             TaskResultError: the result has no JSON form, is too large, or does not fit the annotation.
-            CoordError: the store refuses, or was unavailable for a minute.
+            StoreError: the store refuses, or was unavailable for a minute.
         """
         return await self._step(name, fn, args, kwargs).run()
 

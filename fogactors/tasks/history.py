@@ -17,12 +17,12 @@ import msgspec
 from msgspec import Raw, Struct
 
 from fogactors.calls import BAD_VALUE
-from fogactors.errors import CoordError
+from fogactors.errors import StoreError
 from fogactors.messages import UTC, Count, ErrorInfo, Task, TaskState, Text
 from fogactors.ranges import Count as Positive
 from fogactors.ranges import Delay
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0
@@ -88,8 +88,8 @@ def records_of(chunk: bytes) -> list[Record]:
 class HistoryWriter:
     """The records of one executor, submitter or reaper on their way to the store."""
 
-    def __init__(self, coord: Coord, worker: str = "") -> None:
-        self._coord = coord
+    def __init__(self, store: Store, worker: str = "") -> None:
+        self._store = store
         self._worker = worker
         self._records: list[Record] = []
         self._chunks: deque[bytes] = deque()
@@ -134,21 +134,21 @@ class HistoryWriter:
         """Write records until this is cancelled."""
         while True:
             await anyio.sleep(WRITE_EVERY_S)
-            with suppress(CoordError):  # the records wait, and the executor reports an unavailable store
+            with suppress(StoreError):  # the records wait, and the executor reports an unavailable store
                 await self.write()
 
     async def close(self) -> None:
         """Write the last records, if the store takes them within a second."""
-        with anyio.move_on_after(CLOSE_S, shield=True), suppress(CoordError):
+        with anyio.move_on_after(CLOSE_S, shield=True), suppress(StoreError):
             await self.write()
 
     async def write(self) -> None:
-        """Write all records. Raises `CoordError`, and keeps the unwritten ones then."""
+        """Write all records. Raises `StoreError`, and keeps the unwritten ones then."""
         if self._records:
             self._seal()
         while self._chunks:
             chunk = self._chunks[0]
-            await self._coord.history.append(chunk)
+            await self._store.history.append(chunk)
             if self._chunks and self._chunks[0] is chunk:  # otherwise it was dropped or written meanwhile
                 self._chunks.popleft()
 

@@ -18,8 +18,8 @@ import anyio
 import anyio.to_thread
 
 from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
-from fogactors.errors import CoordError, CoordUnavailable, TaskDefinitionError, TaskResultError
-from fogactors.store.types import Coord
+from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
+from fogactors.store.types import Store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process.frames import is_worker_process
 from fogactors.tasks.thread_scope import ThreadScope
@@ -40,7 +40,7 @@ class StepStore:
     """The store, as the steps in one executor use it.
 
     Args:
-        coord: the store.
+        store: the store.
         ttl_s: how long the steps of a task are kept after its last one.
         max_bytes: the largest value of a step.
 
@@ -48,8 +48,8 @@ class StepStore:
         users: the ids of unsettled tasks that have steps.
     """
 
-    def __init__(self, coord: Coord, ttl_s: float, max_bytes: int) -> None:
-        self._coord = coord
+    def __init__(self, store: Store, ttl_s: float, max_bytes: int) -> None:
+        self._store = store
         self._ttl_s = ttl_s
         self._loop = asyncio.get_running_loop()
         self.max_bytes = max_bytes
@@ -57,15 +57,15 @@ class StepStore:
 
     async def get(self, task_id: str, name: str) -> str | None:
         self.users.add(task_id)
-        return await _patiently(name, partial(self._coord.steps.get, task_id, name))
+        return await _patiently(name, partial(self._store.steps.get, task_id, name))
 
     async def put(self, task_id: str, name: str, value: str) -> str:
-        return await _patiently(name, partial(self._coord.steps.put, task_id, name, value, self._ttl_s))
+        return await _patiently(name, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Keep the steps of a task that has succeeded only for `ttl_s`."""
-        with suppress(CoordError):  # then they expire later
-            await self._coord.steps.expire(task_id, ttl_s)
+        with suppress(StoreError):  # then they expire later
+            await self._store.steps.expire(task_id, ttl_s)
 
     def from_thread(self, call: Coroutine[Any, Any, T]) -> T:
         """Run one of the methods above in the executor's event loop, and wait for it."""
@@ -79,10 +79,10 @@ async def _patiently(name: str, call: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 return await call()
-            except CoordUnavailable as error:
+            except StoreUnavailable as error:
                 why = str(error)
             await anyio.sleep(ASK_AGAIN_S)
-    raise CoordUnavailable(f"step {name!r}: the store was unavailable for {PATIENCE_S:g} s: {why}")
+    raise StoreUnavailable(f"step {name!r}: the store was unavailable for {PATIENCE_S:g} s: {why}")
 
 
 class Step:

@@ -294,7 +294,7 @@ class TaskDef(Generic[P, R]):
             not_before: the earliest start, as a time with a time zone.
             idempotency_key: a second submit with this key makes no second task.
             unique: `args`: the arguments are the key, unless one is given.
-            unique_s: seconds for which the key is remembered; by default `[coord] idempotency_ttl_s`.
+            unique_s: seconds for which the key is remembered; by default `[store] idempotency_ttl_s`.
 
         Raises:
             TaskDefinitionError: a value is invalid.
@@ -525,7 +525,7 @@ class TaskDecorator:
             rate: how many attempts may start, evenly spaced, across all workers: `10/s`, `5/min`, `300/15min`, `2/d`.
             per: a parameter or a field of one, such as `order.customer`. Each value has its own `at_once` and `rate`.
             unique: `args`: a second submit with equal arguments makes no second task, and returns the first handle.
-            unique_s: for how many seconds after the first submit; by default `[coord] idempotency_ttl_s`.
+            unique_s: for how many seconds after the first submit; by default `[store] idempotency_ttl_s`.
 
         Raises:
             TaskDefinitionError: the function cannot be a task, or another one has its name.

@@ -1,8 +1,8 @@
 """The trace of the current work, as a `traceparent` of W3C Trace Context (https://www.w3.org/TR/trace-context/).
 
 Tasks, events and calls are published inside `sending` and run inside `handling`. By default these only pass the
-`traceparent` on; `fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module when they
-start, so it imports little.
+`traceparent` on; `fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module
+when they start, so it imports little.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
 
 
 class FakeClock:
-    """A clock that stands still until the test moves it: `store = MemoryStore(clock := FakeClock())`."""
+    """A clock that stands still until the test moves it: `store = Keyspace(clock := FakeClock())`."""
 
     def __init__(self, start: float = 1_700_000_000.0) -> None:
         self.now = start

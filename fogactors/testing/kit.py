@@ -36,7 +36,7 @@ from fogactors.messages import TaskResult
 from fogactors.messaging.embedded import name_broker
 from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
 from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
-from fogactors.store import Coord, MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore, Store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -76,7 +76,7 @@ class Fog:
 
     actors: ActorSystem
     broker: MemoryBroker
-    store: MemoryStore
+    store: Keyspace
     submitter: Submitter
     recorder: EventRecorder
     bus: MemoryBus
@@ -127,7 +127,7 @@ class Fog:
         end = self.now() + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         results: list[TaskResult] = []
         # Its time stops at the end. Otherwise runs that take longer than their interval would never let this return.
-        scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.coord, lambda: min(self.now(), end)))
+        scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.store, lambda: min(self.now(), end)))
         while True:
             await scheduler.tick(self.store.schedules.bodies)
             schedules = await scheduler.client.list()
@@ -209,7 +209,7 @@ async def fog(
     roles: tuple[str, ...] = ("dlq-reaper", "tier-executor"),
     registry: Registry = default_registry,
     wrap_bus: Callable[[str, Bus], Bus] = lambda name, bus: bus,
-    wrap_coord: Callable[[Coord], Coord] = lambda coord: coord,
+    wrap_store: Callable[[Store], Store] = lambda store: store,
     heartbeat: HeartbeatConfig = HeartbeatConfig(),  # noqa: B008 - frozen
     broker_node: Callable[[], str] = lambda: "",
     dlq: DlqConfig = DlqConfig(),  # noqa: B008
@@ -225,7 +225,7 @@ async def fog(
     **executor: Any,
 ) -> AsyncGenerator[Fog]:
     """Start a system and stop it on leaving. `serve`: the tiers that have an executor. `executor`: fields of
-    `ExecutorConfig` for all of them. `wrap_bus` (by the role's name), `wrap_coord`: what the roles get instead of the
+    `ExecutorConfig` for all of them. `wrap_bus` (by the role's name), `wrap_store`: what the roles get instead of the
     plain clients. `broker_node`: the RabbitMQ node that beats with the heartbeat. `dlq`: what becomes of dead letters,
     by their reason. `metrics`: how often a process reports, and where `metrics-sink` serves; without it neither
     happens. `skip_delays=False`: delays take their time, or as long as the test wants, by `Fog.advance`.
@@ -245,8 +245,8 @@ async def fog(
     registry = FailingRegistry(registry, failures)
     async with MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None) as broker:
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
-        store = MemoryStore()
-        url = name_broker(broker, store)
+        keyspace = Keyspace()
+        url = name_broker(broker, keyspace)
 
         def skip_for_rate(seconds: float) -> bool:
             # An executor holds a task during a short wait, so the broker would never be at rest.
@@ -256,7 +256,7 @@ async def fog(
             broker.clock_moved()
             return True
 
-        store.skipped_s, store.skip = lambda: clock.skew_s, skip_for_rate
+        keyspace.skipped_s, keyspace.skip = lambda: clock.skew_s, skip_for_rate
 
         def make_bus(name: str) -> Bus:
             return wrap_bus(name, MemoryBus(broker, name=name, max_body=max_body))
@@ -265,7 +265,7 @@ async def fog(
             node=NODE,
             tiers=Tiers(tiers),
             registry=registry,
-            coord=wrap_coord(MemoryCoord(store)),
+            store=wrap_store(MemoryStore(keyspace)),
             make_bus=make_bus,
             make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s),
             executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, **settings),
@@ -282,7 +282,7 @@ async def fog(
         bus = MemoryBus(broker, name="submitter")
         await bus.open()
         async with (
-            Submitter(bus, MemoryCoord(store), context.tiers, publish_timeout_s=1.0, now=clock.now) as submitter,
+            Submitter(bus, MemoryStore(keyspace), context.tiers, publish_timeout_s=1.0, now=clock.now) as submitter,
             ActorSystem(events=events, rng=random.Random(seed)) as actors,  # noqa: S311 - jitter
         ):
             recorder = EventRecorder(events)
@@ -292,8 +292,8 @@ async def fog(
             scheduler = Scheduler(
                 service=service,
                 declared=schedules or {},
-                coord=context.coord,
-                client=ScheduleClient(context.coord, clock.now),
+                store=context.store,
+                client=ScheduleClient(context.store, clock.now),
                 bus=bus,
                 submitter=submitter,
                 emit=events.emit,
@@ -303,7 +303,7 @@ async def fog(
             yield Fog(
                 actors,
                 broker,
-                store,
+                keyspace,
                 submitter,
                 recorder,
                 bus,

@@ -92,7 +92,7 @@ async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -
 
 async def _cancel(monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
     for id_ in ids:
-        row, letter = await monitor.index.task(id_), await monitor.coord.letters.get(id_)
+        row, letter = await monitor.index.task(id_), await monitor.store.letters.get(id_)
         generation = letter.living if letter else 0
         # The store forgets a result long before the history does, and would then take the cancellation.
         if row is not None and row["state"] in ENDS and row["generation"] >= generation:
@@ -107,7 +107,7 @@ async def _cancel(monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
 
 
 def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
-    return Operator(monitor.bus, monitor.coord, by=f"{user} (console)", history=monitor.history, **options)
+    return Operator(monitor.bus, monitor.store, by=f"{user} (console)", history=monitor.history, **options)
 
 
 async def _on_letters(
@@ -125,7 +125,7 @@ async def _pause_queues(monitor: Monitor, job: Job, ids: Sequence[str], *, pause
     for name in set(ids).difference(known):
         job.note(f"the broker has no task queue {name}")
     names = [name for name in ids if name in known]
-    await set_paused(monitor.coord, monitor.commands, names, paused=paused)
+    await set_paused(monitor.store, monitor.commands, names, paused=paused)
     job.done += len(names)
 
 
@@ -144,7 +144,7 @@ async def _on_schedules(
 ) -> None:
     for id_ in ids:
         try:
-            await act(ScheduleClient(monitor.coord), id_)
+            await act(ScheduleClient(monitor.store), id_)
             job.done += 1
         except ScheduleError as error:
             job.note(str(error))
@@ -156,7 +156,7 @@ async def _tasks(states: Sequence[str], monitor: Monitor, query: Query) -> list[
 
 async def _letters(monitor: Monitor, query: Query) -> list[str]:
     selection = parsed(query, LetterFilter).selection(monitor.now())
-    return [each.id async for batch in find(monitor.coord, selection) for each in batch]
+    return [each.id async for batch in find(monitor.store, selection) for each in batch]
 
 
 async def _queues(monitor: Monitor, _: Query) -> list[str]:
@@ -168,7 +168,7 @@ async def _executors(monitor: Monitor, _: Query) -> list[str]:
 
 
 async def _schedules(monitor: Monitor, _: Query) -> list[str]:
-    return await ScheduleClient(monitor.coord).ids()
+    return await ScheduleClient(monitor.store).ids()
 
 
 _OPEN: Final = [state for state in STATES if state not in ENDS]
@@ -285,7 +285,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     known = [each for each in signatures.values() if each.name == task.name]
     if len(known) == 1:  # otherwise no worker runs, or two services use this name
         _check(known[0].parameters, by_name)
-    await operator.store(new)
+    await operator.append(new)
     if form.get("replay"):
         await operator.replay_letter(entry, new)
     elif not await operator.wait_indexed(new):
@@ -311,7 +311,7 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
     settings, tiers = monitor.settings, tiers_of(monitor.settings)
     async with Submitter(
         monitor.bus,
-        monitor.coord,
+        monitor.store,
         tiers,
         routes=ServiceRoutes(task.service, tiers.names) if task.service else None,
         max_time_limit_s=settings.bus.max_time_limit_s,

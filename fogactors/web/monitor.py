@@ -16,7 +16,7 @@ import msgspec
 from fogactors.bus.base import Bus
 from fogactors.calls import BAD_VALUE
 from fogactors.config.settings import Settings
-from fogactors.errors import CoordError, FogError, WireError, leaves
+from fogactors.errors import FogError, StoreError, WireError, leaves
 from fogactors.messages import ClusterChange, Command, Reason, Text
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import QueueState
@@ -24,7 +24,7 @@ from fogactors.ops.status import Facts, read_facts
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.reach import Clients
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import CLUSTER_MASTER, Coord
+from fogactors.store.types import CLUSTER_MASTER, Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
@@ -88,13 +88,13 @@ class Monitor:
         errors: why a part of the view is out of date, by the name of the part.
     """
 
-    def __init__(self, settings: Settings, bus: Bus, coord: Coord, *, is_guest: bool) -> None:
+    def __init__(self, settings: Settings, bus: Bus, store: Store, *, is_guest: bool) -> None:
         self.settings = settings
         self.bus = bus
-        self.coord = coord
+        self.store = store
         self.commands = CommandClient(bus)
-        self.tracker = Tracker(bus, coord, result_ttl_s=settings.coord.result_ttl_s, now=coord.clock.now)
-        self.history = HistoryWriter(coord)
+        self.tracker = Tracker(bus, store, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
+        self.history = HistoryWriter(store)
         self.hider = Hider(settings.console.hide)
         self.index = Index(self.hider)
         self.facts: Facts | None = None
@@ -115,7 +115,7 @@ class Monitor:
 
     def now(self) -> float:
         """Return the Unix time by the store's clock."""
-        return self.coord.clock.now().timestamp()
+        return self.store.clock.now().timestamp()
 
     @property
     def queues(self) -> tuple[QueueState, ...]:
@@ -159,15 +159,15 @@ class Monitor:
                 await self._wake.wait()
 
     async def _read_facts(self) -> None:
-        facts = self.facts = await read_facts(self.settings, self.facts, Clients(self.settings, self.bus, self.coord))
+        facts = self.facts = await read_facts(self.settings, self.facts, Clients(self.settings, self.bus, self.store))
         now = self.now()
         if facts.queues:
             waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})
             if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
                 self.lengths.pop()
             self.lengths.append((now, dict(waiting.most_common(CHARTED))))
-        with suppress(CoordError):  # the facts say so
-            self.leader = None if facts.store.error else await self.coord.holder(CLUSTER_MASTER)
+        with suppress(StoreError):  # the facts say so
+            self.leader = None if facts.store.error else await self.store.holder(CLUSTER_MASTER)
         states = {
             "the broker": "unavailable" if facts.broker.error else "available",
             "the store": "unavailable" if facts.store.error else "read-only" if facts.store.refusal else "available",
@@ -179,8 +179,8 @@ class Monitor:
 
     async def _follow_cluster(self) -> None:
         while True:
-            with suppress(CoordError):  # the facts say so
-                async with self.coord.listen(EVENTS_CHANNEL) as notices:
+            with suppress(StoreError):  # the facts say so
+                async with self.store.listen(EVENTS_CHANNEL) as notices:
                     async for notice in notices:
                         with suppress(WireError):
                             it = decode(notice.encode(), ClusterChange)
@@ -201,7 +201,7 @@ class Monitor:
 
     async def _read_history(self) -> None:
         while self._is_watched or not self._is_guest:
-            page = await self.coord.history.read(self.index.position)
+            page = await self.store.history.read(self.index.position)
             await self.index.add(page, self.now())
             if not page.chunks:
                 self.caught_up.set()
@@ -211,7 +211,7 @@ class Monitor:
     async def _compare(self) -> None:
         if anyio.current_time() >= self._cancellations_at:  # seldom, because there may be 100,000
             self._cancellations_at = anyio.current_time() + UNWATCHED_S
-            await self.index.mark_cancelled(await self.coord.cancelled())
+            await self.index.mark_cancelled(await self.store.cancelled())
         if self.errors or self.facts is None or self.facts.queues is None:
             return
         executors = [each for _, _, each in self.executors]
@@ -226,14 +226,14 @@ class Monitor:
     # -- for single pages
 
     async def letters(self, wanted: LetterFilter) -> Letters:
-        """Return a page of dead letters. Raises `CoordError`, `ConfigError`."""
+        """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
         selection = wanted.selection(self.now())
         # The whole index is read, so an answer serves until the index changes.
-        key = (wanted, await self.coord.letters.position(), self.now() // UNWATCHED_S)
+        key = (wanted, await self.store.letters.position(), self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._letters:
                 found, newest = Letters(), deque[ParkedLetter](maxlen=wanted.page * ROWS)
-                async for batch in find(self.coord, selection):
+                async for batch in find(self.store, selection):
                     newest.extendleft(batch)
                     found.by_queue.update(each.queue for each in batch)
                 found.rows = list(newest)[(wanted.page - 1) * ROWS :]

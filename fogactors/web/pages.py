@@ -10,7 +10,7 @@ import anyio
 import msgspec
 from starlette.exceptions import HTTPException
 
-from fogactors.errors import ConfigError, CoordError, WireError
+from fogactors.errors import ConfigError, StoreError, WireError
 from fogactors.messages import Reason
 from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.queues import unfolded
@@ -66,10 +66,10 @@ async def task(monitor: Monitor, query: Query) -> Values:
         raise HTTPException(404, "the link names no task")
     row, children = await index.task(id_), TaskFilter(parent=id_, sort="oldest")
     letter = result = None
-    with anyio.move_on_after(STORE_S), suppress(CoordError, WireError):
-        letter = await monitor.coord.letters.get(id_)
+    with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
+        letter = await monitor.store.letters.get(id_)
         if row is None or row["state"] not in ENDS:  # the record of its end may be late, or lost
-            result = await monitor.coord.result(id_)
+            result = await monitor.store.result(id_)
     return {
         "id": id_,
         "task": row,
@@ -104,7 +104,7 @@ async def letters(monitor: Monitor, query: Query) -> Values:
 
 
 async def letter(monitor: Monitor, query: Query) -> Values:
-    operator = Operator(monitor.bus, monitor.coord)
+    operator = Operator(monitor.bus, monitor.store)
     entry = await operator.get(query.get("id", ""))
     found = await operator.read(entry)
     values: Values = {"entry": entry, "letter": found, "args": None, "body": None}
@@ -119,14 +119,14 @@ async def letter(monitor: Monitor, query: Query) -> Values:
 
 
 async def schedules(monitor: Monitor, query: Query) -> Values:
-    wanted, client = parsed(query, Paged), ScheduleClient(monitor.coord)
+    wanted, client = parsed(query, Paged), ScheduleClient(monitor.store)
     ids = await client.ids()
     return {"filter": wanted, "total": len(ids), "rows": await client.get(ids[(wanted.page - 1) * ROWS :][:ROWS])}
 
 
 async def messaging(monitor: Monitor, _: Query) -> Values:
     dead: Mapping[str | None, int] = {}
-    with anyio.move_on_after(STORE_S), suppress(CoordError):
+    with anyio.move_on_after(STORE_S), suppress(StoreError):
         dead = (await monitor.letters(LetterFilter())).by_queue
     return {
         "events": [each for each in monitor.queues if each.name.startswith((EVENTS_PREFIX, LIVE_PREFIX))],

@@ -26,7 +26,7 @@ from fogactors.listener import accepting, bind
 from fogactors.roles import CONSOLE
 from fogactors.roles.base import controlled, with_link
 from fogactors.runtime.program import Program
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.web.access import Access
 from fogactors.web.monitor import Monitor
 from fogactors.web.site import Site
@@ -70,8 +70,8 @@ class LinkStarter(Actor[Any]):
 class WebConsole(Actor[Any]):
     """The web server. It does not restart with the link: it is needed most while the broker is unavailable."""
 
-    def __init__(self, settings: Settings, bus: Bus, coord: Coord, listener: socket.socket, *, is_guest: bool) -> None:
-        self._monitor = Monitor(settings, bus, coord, is_guest=is_guest)
+    def __init__(self, settings: Settings, bus: Bus, store: Store, listener: socket.socket, *, is_guest: bool) -> None:
+        self._monitor = Monitor(settings, bus, store, is_guest=is_guest)
         self._config = settings.console
         self._listener = listener
 
@@ -143,7 +143,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
     ) as listener:
         web = ChildSpec(
-            id="server", factory=lambda: WebConsole(settings, bus, context.coord, listener, is_guest=is_guest)
+            id="server", factory=lambda: WebConsole(settings, bus, context.store, listener, is_guest=is_guest)
         )
         link = (with_link if is_guest else controlled)(context, CONSOLE, bus)
         starter = ChildSpec(id="starter", factory=lambda: LinkStarter(bus, link), restart="transient")

@@ -30,7 +30,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from fogactors.errors import BusUnavailable, CoordError, DeadLetterMissing, FogError
+from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
 from fogactors.ops.problems import problems_of
 from fogactors.text import printable
 from fogactors.web import actions, formats, pages
@@ -207,7 +207,7 @@ class Site:
         return user.name
 
     def _log(self, user: str, action: str, ids: list[str]) -> None:
-        at = self._monitor.coord.clock.now()
+        at = self._monitor.store.clock.now()
         self._emit(ConsoleAction(at=at, user=user, action=action, count=len(ids), ids=ids[: actions.SHOWN]))
 
     async def job(self, _: Monitor, query: Query) -> Values:
@@ -268,7 +268,7 @@ def _explained(error: Exception) -> tuple[int, str]:
     """Return the status and the text of an error."""
     if isinstance(error, HTTPException):
         return error.status_code, error.detail
-    is_unavailable = isinstance(error, BusUnavailable | CoordError)
+    is_unavailable = isinstance(error, BusUnavailable | StoreError)
     return 503 if is_unavailable else 404 if isinstance(error, DeadLetterMissing) else 400, str(error)
 
 

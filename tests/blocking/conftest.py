@@ -36,7 +36,7 @@ class Place(Protocol):
 
     @property
     def store(self) -> str:
-        """The URL of the coordination store beside it."""
+        """The URL of the store beside it."""
         ...
 
     def cut(self) -> None:

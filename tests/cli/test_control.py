@@ -10,7 +10,7 @@ from fogactors.cli.control import _cancelled, _found
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
 from fogactors.runtime.program import Program
-from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 from fogactors.text import printable
@@ -51,14 +51,12 @@ def test_a_cancellation_is_one_line(answer, line):
     ("answer", "line"),
     [
         (
-            Whereabouts(task_id="a-1", state="running", name="t", worker="edge1/light", attempts=2, since=AT),
+            TaskStatus(task_id="a-1", state="running", name="t", worker="edge1/light", attempts=2, since=AT),
             "a-1: running on edge1/light since 2030-01-02T03:04:05+00:00, attempt 2, t",
         ),
-        (Whereabouts(task_id="a-1", state="queued or unknown"), "a-1: queued or unknown"),
+        (TaskStatus(task_id="a-1", state="queued or unknown"), "a-1: queued or unknown"),
         (
-            Whereabouts(
-                task_id="a-1", state="running", worker="e/q", attempts=1, progress=0.25, note="page\n1 \x1b[2J"
-            ),
+            TaskStatus(task_id="a-1", state="running", worker="e/q", attempts=1, progress=0.25, note="page\n1 \x1b[2J"),
             "a-1: running on e/q, attempt 1, 25% done (page 1 \\x1b[2J)",
         ),
     ],

@@ -8,9 +8,9 @@ from pathlib import Path
 import anyio
 import pytest
 
-from fogactors.config.settings import BusSettings, ClusterSettings, CoordSettings, Settings
+from fogactors.config.settings import BusSettings, ClusterSettings, Settings, StoreSettings
 from fogactors.core import Events
-from fogactors.errors import CoordRefused, StoppedAtBoot
+from fogactors.errors import StoppedAtBoot, StoreRejected
 from fogactors.roles.heartbeat import HeartbeatLost
 from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, StopTurn, StoreAway
 from fogactors.runtime import remote
@@ -42,8 +42,8 @@ def takes(_command: bytes) -> bytes:
 
 def settings(redis: Answering, setup_wait_s: float = 0.0, cluster: ClusterSettings | None = None) -> Settings:
     bus = BusSettings(url="amqp://nobody:x@127.0.0.1:1/%2Ffog", boot_wait_s=0.0, setup_wait_s=setup_wait_s)
-    coord = CoordSettings(url=f"redis://worker1:old@127.0.0.1:{redis.port}/0")
-    return Settings(bus=bus, coord=coord, cluster=cluster or ClusterSettings())
+    store = StoreSettings(url=f"redis://worker1:old@127.0.0.1:{redis.port}/0")
+    return Settings(bus=bus, store=store, cluster=cluster or ClusterSettings())
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ async def test_another_role_waits_for_its_login():
 @pytest.mark.parametrize("wait_s", [0.0, 0.5])
 async def test_another_role_ends_with_the_same_words_when_the_time_is_over(wait_s):
     async with Answering.open(refuses) as redis:
-        with anyio.fail_after(10), pytest.raises(CoordRefused) as refused:
+        with anyio.fail_after(10), pytest.raises(StoreRejected) as refused:
             await opened(settings(redis, wait_s), anyio.Event())
     assert str(refused.value) == (
         "connect to Redis: Redis refuses: invalid username-password pair or user is disabled."

@@ -103,7 +103,7 @@ def test_listen_address_may_be_ipv6():
 @pytest.mark.parametrize("task", ["submits", "submits_and_blocks"])
 def test_tasks_submit_to_the_broker_of_the_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
     with running("up", "--data", "data", until="up is up"):
-        Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[coord]\nurl = "{saved_url()}"\n')
+        Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[store]\nurl = "{saved_url()}"\n')
         monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-machine")
         with running("--config", "other.toml", "worker", "shop:shop", until="worker-shop is up") as worker:
             assert fog("--config", "other.toml", "submit", "--service", "shop:shop", task) == f"{worker.pid}\n"

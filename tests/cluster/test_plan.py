@@ -18,7 +18,7 @@ from fogactors.cluster.plan import (
     Recover,
     Refuse,
     Start,
-    Store,
+    StoreView,
     View,
     Wait,
     WipeThenJoin,
@@ -50,8 +50,8 @@ def view(node: str, data: Any, *peers: Peer, **more: Any) -> View:
     return View(node=node, nodes=NODES, data=data, peers=peers, **more)
 
 
-def held_by(node: str | None) -> Store:
-    return Store(master=node)
+def held_by(node: str | None) -> StoreView:
+    return StoreView(master=node)
 
 
 TABLE: dict[str, tuple[View, type, str]] = {
@@ -101,42 +101,42 @@ TABLE: dict[str, tuple[View, type, str]] = {
     ),
     # a place that moved to another host and came back to the volume that it had left
     "stale, the others run with a later one": (
-        view(C, "kept", up(A, "abc", "ab"), up(B, "abc", "ab"), incarnation=1, store=Store(incarnation=2)),
+        view(C, "kept", up(A, "abc", "ab"), up(B, "abc", "ab"), incarnation=1, store=StoreView(incarnation=2)),
         Refuse,
         "`docker volume rm <stack>_c-data`",
     ),
     "stale, nobody else runs": (
-        view(C, "kept", down(A), down(B), incarnation=1, store=Store(incarnation=2)),
+        view(C, "kept", down(A), down(B), incarnation=1, store=StoreView(incarnation=2)),
         Refuse,
         "older than what rabbit@c ran with last",
     ),
-    "stale, nobody has looked": (view(C, "kept", incarnation=1, store=Store(incarnation=2)), Refuse, "older"),
-    "stale, of a version that wrote none": (view(C, "kept", store=Store(incarnation=2)), Refuse, "older"),
+    "stale, nobody has looked": (view(C, "kept", incarnation=1, store=StoreView(incarnation=2)), Refuse, "older"),
+    "stale, of a version that wrote none": (view(C, "kept", store=StoreView(incarnation=2)), Refuse, "older"),
     "stale, Redis gone": (view(C, "kept", incarnation=1, store=None), Start, "has its data"),
     "stale, Redis empty": (view(C, "kept", incarnation=1), Start, "has its data"),
     "data of the last incarnation": (
-        view(C, "kept", incarnation=2, store=Store(incarnation=2)),
+        view(C, "kept", incarnation=2, store=StoreView(incarnation=2)),
         Start,
         "has its data",
     ),
     "data later than Redis knows of, which was put back from a copy": (
-        view(C, "kept", incarnation=3, store=Store(incarnation=2)),
+        view(C, "kept", incarnation=3, store=StoreView(incarnation=2)),
         Start,
         "has its data",
     ),
     "neither the data nor Redis has one": (view(C, "kept"), Start, "has its data"),
     "stale, and it boots already": (
-        view(C, "kept", incarnation=1, store=Store(incarnation=2), server="starting"),
+        view(C, "kept", incarnation=1, store=StoreView(incarnation=2), server="starting"),
         Wait,
         "boots with the data",
     ),
     "stale, forgotten, and its start failed": (
-        view(C, "kept", up(A, "ab"), up(B, "ab"), incarnation=1, store=Store(incarnation=2), failed=True),
+        view(C, "kept", up(A, "ab"), up(B, "ab"), incarnation=1, store=StoreView(incarnation=2), failed=True),
         WipeThenJoin,
         "forgotten",
     ),
     "stale no more, its volume was removed": (
-        view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab"), store=Store(incarnation=2)),
+        view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab"), store=StoreView(incarnation=2)),
         ForgetThenJoin,
         "lost its data",
     ),
@@ -235,7 +235,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         "a person has decided",
     ),
     "a node recovers, and another would join it": (
-        view(B, "blank", up(A, "a"), blank(C), store=Store(recovering=A)),
+        view(B, "blank", up(A, "a"), blank(C), store=StoreView(recovering=A)),
         Wait,
         "rabbit@a still recovers",
     ),
@@ -396,7 +396,7 @@ def all_views() -> Iterator[View]:
     own = [("blank", "stopped", names(""), names("")), ("kept", "stopped", names(""), names(""))]
     own += [("kept", "up", names(members), names(running)) for members, running in (("a", "a"), ("abc", "a"))]
     own += [("kept", "up", names("abc"), names("abc")), ("kept", "starting", names(""), names(""))]
-    stores = (None, held_by(None), held_by(A), held_by(B), Store(master=A, incarnation=2))
+    stores = (None, held_by(None), held_by(A), held_by(B), StoreView(master=A, incarnation=2))
     for state, failed, store, b, c in itertools.product(own, (False, True), stores, peers_of(B), peers_of(C)):
         data, server, members, running = state
         yield View(

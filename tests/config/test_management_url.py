@@ -19,12 +19,12 @@ from fogactors.ops.topology import management_url
     ],
 )
 def test_by_default_it_is_beside_the_first_broker(url: str, expected: str):
-    settings = load(None, {"FOGACTORS_BUS__URL": url, "FOGACTORS_COORD__URL": "redis://r"}, default_ok=True)
+    settings = load(None, {"FOGACTORS_BUS__URL": url, "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
     assert management_url(settings) == expected
 
 
 def test_the_setting_wins():
-    given = {"BUS__URL": "amqp://a", "BUS__MANAGEMENT_URL": "http://b:1", "COORD__URL": "redis://r"}
+    given = {"BUS__URL": "amqp://a", "BUS__MANAGEMENT_URL": "http://b:1", "STORE__URL": "redis://r"}
     settings = load(None, {f"FOGACTORS_{key}": value for key, value in given.items()}, default_ok=True)
     assert management_url(settings) == "http://b:1"
 
@@ -41,7 +41,7 @@ async def test_the_api_of_another_broker_answers_when_the_first_is_down(monkeypa
         live = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         monkeypatch.setattr(topology, "_management_urls", lambda _: ["http://127.0.0.1:1", live])
         settings = load(
-            None, {"FOGACTORS_BUS__URL": "amqp://a,b", "FOGACTORS_COORD__URL": "redis://r"}, default_ok=True
+            None, {"FOGACTORS_BUS__URL": "amqp://a,b", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True
         )
         async with topology.open_management(settings) as management:
             assert str(management) == f"the management API at {live}"

@@ -197,11 +197,11 @@ def test_byte_order_mark_is_no_error():
         ("[bus]\nurl = 'nats://u:p@h'", '[bus] url: scheme "nats" is not supported; supported: memory, amqp, amqps'),
         (
             "[bus]\nurl = 'amqp://u:p@h'",
-            "[coord] url: [bus] url and [coord] url must both be memory:// or neither; "
-            "name the other one too, e.g. by FOGACTORS_COORD__URL",
+            "[store] url: [bus] url and [store] url must both be memory:// or neither; "
+            "name the other one too, e.g. by FOGACTORS_STORE__URL",
         ),
-        ("[coord]\nurl = 'redis'", "[coord] url: expected a URL such as memory://"),
-        ("[coord]\nurl = 'redis://u:secret'", "[coord] url: expected a URL such as redis://user:password@host:6379/0"),
+        ("[store]\nurl = 'redis'", "[store] url: expected a URL such as memory://"),
+        ("[store]\nurl = 'redis://u:secret'", "[store] url: expected a URL such as redis://user:password@host:6379/0"),
         (
             f"[tiers.a]\n{TIER}[tiers.b]\ncpu = 0.5\nmemory_mb = 512\nslots = 1",
             "[tiers.b] cpu: 0.5 is less than the 1.0 of [tiers.a]; list tiers from small to large",
@@ -277,30 +277,30 @@ URL = {"FOGACTORS_URL": "amqp://up:s3cret@127.0.0.1:4711"}
 @pytest.mark.parametrize("text", ["", SAMPLE.read_text()])
 def test_one_variable_names_broker_and_store_where_nothing_else_does(text):
     settings = read(text, URL)
-    assert {settings.bus.url, settings.coord.url} == set(URL.values())
-    assert {settings.source("bus.url"), settings.source("coord.url")} == set(URL)
+    assert {settings.bus.url, settings.store.url} == set(URL.values())
+    assert {settings.source("bus.url"), settings.source("store.url")} == set(URL)
 
 
 @pytest.mark.parametrize(
     ("text", "env"),
     [
-        ("", {"FOGACTORS_BUS__URL": "amqp://u:p@r", "FOGACTORS_COORD__URL": "redis://u:p@s"}),
-        ('[bus]\nurl = "amqp://u:p@r"\n[coord]\nurl = "redis://u:p@s"', {}),
+        ("", {"FOGACTORS_BUS__URL": "amqp://u:p@r", "FOGACTORS_STORE__URL": "redis://u:p@s"}),
+        ('[bus]\nurl = "amqp://u:p@r"\n[store]\nurl = "redis://u:p@s"', {}),
     ],
 )
 def test_settings_that_name_broker_or_store_win_over_it(text, env):
     settings = read(text, URL | env)
-    assert (settings.bus.url, settings.coord.url) == ("amqp://u:p@r", "redis://u:p@s")
+    assert (settings.bus.url, settings.store.url) == ("amqp://u:p@r", "redis://u:p@s")
 
 
 def test_it_leaves_a_program_alone_that_chose_the_broker_inside():
     settings = read("", URL | {"FOGACTORS_BUS__URL": "memory://shop"})
-    assert (settings.bus.url, settings.coord.url) == ("memory://shop", "memory://")
+    assert (settings.bus.url, settings.store.url) == ("memory://shop", "memory://")
 
 
 def test_it_can_name_a_rabbitmq_beside_a_redis():
-    settings = read("", {"FOGACTORS_URL": "amqp://u:p@r", "FOGACTORS_COORD__URL": "redis://u:p@s"})
-    assert (settings.bus.url, settings.coord.url) == ("amqp://u:p@r", "redis://u:p@s")
+    settings = read("", {"FOGACTORS_URL": "amqp://u:p@r", "FOGACTORS_STORE__URL": "redis://u:p@s"})
+    assert (settings.bus.url, settings.store.url) == ("amqp://u:p@r", "redis://u:p@s")
 
 
 # -- secrets
@@ -327,4 +327,4 @@ def test_masked(value, text):
 
 def test_no_password_in_a_message():
     assert "s3cret" not in error("[executor]\ndrain_s = 'amqp://u:s3cret@h'")
-    assert "s3cret" not in error("[coord]\nurl = 'u:s3cret@h'")
+    assert "s3cret" not in error("[store]\nurl = 'u:s3cret@h'")

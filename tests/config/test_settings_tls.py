@@ -40,7 +40,7 @@ def here(tmp_path, monkeypatch):
     return tmp_path
 
 
-REMOTE = {"FOGACTORS_BUS__URL": "amqp://a/v", "FOGACTORS_COORD__URL": "redis://r/0", "FOGACTORS_TLS__ENABLED": "true"}
+REMOTE = {"FOGACTORS_BUS__URL": "amqp://a/v", "FOGACTORS_STORE__URL": "redis://r/0", "FOGACTORS_TLS__ENABLED": "true"}
 
 
 @pytest.mark.usefixtures("here")
@@ -49,7 +49,7 @@ def test_the_switch_and_the_login_go_into_the_same_urls():
     env = {"TLS__CA_FILE": "ca.pem", "NODE__USER": "worker1", "USERS__WORKER1__PASSWORD": "a/b"}
     settings = load(None, REMOTE | {f"FOGACTORS_{key}": value for key, value in env.items()}, default_ok=True)
     assert settings.bus.url == "amqps://worker1:a%2Fb@a/v?cafile=ca.pem"
-    assert settings.coord.url == "rediss://worker1:a%2Fb@r/0?ssl_ca_certs=ca.pem"
+    assert settings.store.url == "rediss://worker1:a%2Fb@r/0?ssl_ca_certs=ca.pem"
 
 
 @pytest.mark.usefixtures("here")

@@ -8,7 +8,7 @@ from fogactors.config.settings import DEFAULT_USERS, Settings, load, users_of
 from fogactors.errors import ConfigError
 from fogactors.wire.access import User
 
-REMOTE = '[bus]\nurl = "amqp://a,b:5673/%2Ffog"\nmanagement_url = "http://a:15672"\n[coord]\nurl = "redis://r:6379/0"\n'
+REMOTE = '[bus]\nurl = "amqp://a,b:5673/%2Ffog"\nmanagement_url = "http://a:15672"\n[store]\nurl = "redis://r:6379/0"\n'
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +54,7 @@ def test_the_user_of_the_node_goes_into_urls_that_name_nobody():
     settings = read(REMOTE, NODE__USER="worker2", USERS__WORKER2__PASSWORD="p@ss/word")
     assert settings.bus.url == "amqp://worker2:p%40ss%2Fword@a,b:5673/%2Ffog"
     assert settings.bus.management_url == "http://worker2:p%40ss%2Fword@a:15672"
-    assert settings.coord.url == "redis://worker2:p%40ss%2Fword@r:6379/0"
+    assert settings.store.url == "redis://worker2:p%40ss%2Fword@r:6379/0"
 
 
 def test_a_url_that_names_somebody_keeps_it_and_so_does_one_that_needs_nobody():

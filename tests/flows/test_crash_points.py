@@ -8,7 +8,7 @@ import pytest
 from fogactors import Outcome, Submitter, chain, gather, task
 from fogactors.bus import MemoryBus
 from fogactors.errors import FogError
-from fogactors.store import MemoryCoord
+from fogactors.store import MemoryStore
 from fogactors.tasks.flows import advance, submit
 from tests.support.crash import Mortal
 from tests.tasks import crash_tasks
@@ -65,7 +65,7 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
 
     process, bus = Mortal(plan, lambda: None, once=True), MemoryBus(world.broker, name="submitter")
     await bus.open()
-    submitter = Submitter(process.bus("", bus), process.coord(MemoryCoord(world.store)), TIERS, now=world.now)
+    submitter = Submitter(process.bus("", bus), process.store(MemoryStore(world.store)), TIERS, now=world.now)
     with suppress(FogError):
         await submitter.submission(flow).run()
     return f"{submitter.id}-1.flow", process.dead

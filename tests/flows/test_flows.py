@@ -10,11 +10,11 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Outcome, Results, chain, gather, traced
-from fogactors.errors import CoordUnavailable, MessageTooLarge, ResultTimeout, TaskCancelled, TaskFailed
+from fogactors.errors import MessageTooLarge, ResultTimeout, StoreUnavailable, TaskCancelled, TaskFailed
 from fogactors.messages import Task, TaskResult
 from fogactors.ops.dlq import edited
 from fogactors.roles.dlq import flow_repairer
-from fogactors.store import MemoryCoord
+from fogactors.store import MemoryStore
 from fogactors.store.flows import PAGE
 from fogactors.tasks.correlation import correlated
 from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
@@ -253,7 +253,7 @@ async def test_a_worker_that_missed_the_cancel_of_a_flow_stops_its_steps_when_it
     async with shop.testing() as fog:
         handle = await chain(hold.call("a")).submit()
         await reach("a")
-        await MemoryCoord(fog.store).cancel(
+        await MemoryStore(fog.store).cancel(
             TaskResult(task_id=handle.id, name="", state="cancelled", finished=fog.now())
         )
         await fog.executor().ask(Refresh())
@@ -370,7 +370,7 @@ async def test_nothing_is_published_without_the_store_or_with_too_large_a_step()
         with pytest.raises(MessageTooLarge, match="submit a reference"):
             await chain(times.call(1), note.call("x" * 600_000)).submit()
         fog.store.away = True
-        with pytest.raises(CoordUnavailable):
+        with pytest.raises(StoreUnavailable):
             await chain(times.call(1)).submit()
         assert fog.ready("tasks.normal") == 0
 

@@ -242,7 +242,7 @@ def test_the_settings_of_each_service_are_taken(name, tls, tmp_path, monkeypatch
         user = settings.node.user
         login = f"{user}:content-of-{user}_password@"
         assert settings.bus.url.startswith(f"{'amqps' if tls else 'amqp'}://{login}")
-        assert settings.coord.url.startswith(f"{'rediss' if tls else 'redis'}://{login}redis:6379/0")
+        assert settings.store.url.startswith(f"{'rediss' if tls else 'redis'}://{login}redis:6379/0")
         assert settings.probe.port == 9101  # that the image's health check asks
     if name in ROLE_OF:
         assert settings.shutdown.budget_s < float(SERVICES[name]["stop_grace_period"].removesuffix("s"))

@@ -177,7 +177,7 @@ class Node:
             "NODE__NAME": self.host,
             "NODE__USER": "sentinel",
             "BUS__URL": f"amqp://{address}:{self.port}/%2Ffog",
-            "COORD__URL": cluster.redis_url,
+            "STORE__URL": cluster.redis_url,
             "LOG__FORMAT": "json",
             "CLUSTER__NODES": ",".join(node.name for node in cluster.nodes),
             "CLUSTER__NODE": self.name,

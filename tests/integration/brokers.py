@@ -23,7 +23,7 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.messages import ClusterChange
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MEMBERS
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import PASSWORD, Node, Place
 from tests.integration.enter import folder_of_nodes
@@ -158,8 +158,8 @@ class Brokers:
         return "\n".join(sorted(rows)[-40:])
 
     async def master(self) -> str | None:
-        async with self.coord() as coord:
-            return await coord.holder("rabbitmq:cluster:master")
+        async with self.store() as store:
+            return await store.holder("rabbitmq:cluster:master")
 
     async def node_of_master(self) -> Node:
         found: list[Node] = []
@@ -173,25 +173,25 @@ class Brokers:
         return found[0]
 
     async def members(self) -> set[str]:
-        async with self.coord() as coord:
-            return set(await coord.members(CLUSTER_MEMBERS))
+        async with self.store() as store:
+            return set(await store.members(CLUSTER_MEMBERS))
 
     @asynccontextmanager
-    async def coord(self) -> AsyncIterator[RedisCoord]:
-        coord = RedisCoord(self.redis.url)
+    async def store(self) -> AsyncIterator[RedisStore]:
+        store = RedisStore(self.redis.url)
         try:
-            yield coord
+            yield store
         finally:
             with anyio.CancelScope(shield=True):
-                await coord.close()
+                await store.close()
 
     @asynccontextmanager
     async def notices(self) -> AsyncIterator[list[ClusterChange]]:
         """What the sentinels tell through Redis meanwhile; the list grows."""
         told: list[ClusterChange] = []
         async with (
-            self.coord() as coord,
-            coord.listen(EVENTS_CHANNEL) as notices,
+            self.store() as store,
+            store.listen(EVENTS_CHANNEL) as notices,
             anyio.create_task_group() as tasks,
         ):
 

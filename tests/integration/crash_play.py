@@ -21,7 +21,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.bus import Bus, Message
 from fogactors.messages import DeadLetter, TaskResult
-from fogactors.store import Coord
+from fogactors.store import Store
 from fogactors.store.types import done_channel
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
@@ -29,7 +29,7 @@ from fogactors.tasks.times import utc_now
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import PARKED, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
-from tests.integration.fog import Services, connected, store, until
+from tests.integration.fog import Services, connected, open_store, until
 from tests.tasks.crash_points import ROLE_NAMES
 from tests.tasks.crash_scenes import GIVEN_UP, SCENES
 
@@ -75,7 +75,7 @@ class Stage:
 
     services: Services
     bus: Bus
-    coord: Coord
+    store: Store
     folder: Path
     sources: dict[str, Source]
     letters: Counter[str] = field(default_factory=Counter[str])
@@ -84,9 +84,9 @@ class Stage:
     @classmethod
     @asynccontextmanager
     async def open(cls, services: Services, folder: Path) -> AsyncIterator[Stage]:
-        async with connected(services) as bus, store(services) as coord, AsyncExitStack() as stack:
+        async with connected(services) as bus, open_store(services) as store, AsyncExitStack() as stack:
             sources = {role: await stack.enter_async_context(Source.open()) for role in ROLE_NAMES}
-            stage = cls(services, bus, coord, folder, sources)
+            stage = cls(services, bus, store, folder, sources)
             await bus.consume(PARKED, stage._read, prefetch=1000, offset="first")
             yield stage
 
@@ -101,7 +101,7 @@ class Stage:
         scenes = [(SCENES[name], f"{prefix}-{n}") for n, name in enumerate(schedule.scenes)]
         book, written = Book(self.folder / prefix), Counter[str]()
         crashes = self.crashes
-        async with self.coord.listen(done_channel(f"{prefix}-0")) as notices, anyio.create_task_group() as tasks:
+        async with self.store.listen(done_channel(f"{prefix}-0")) as notices, anyio.create_task_group() as tasks:
 
             async def count() -> None:
                 async for ids in notices:
@@ -127,7 +127,7 @@ class Stage:
         most = self.crashes - crashes
         lines: list[str] = []
         for scene, id_ in scenes:
-            record = await self.coord.result(id_)
+            record = await self.store.result(id_)
             runs, attempt = book.runs(id_), book.attempt(id_)
             if record is not None:
                 lines += self._faults(scene, id_, record, written[id_], most)
@@ -155,7 +155,7 @@ class Stage:
                 if not self.letters[f"garbage {id_}"]:
                     return False
                 continue
-            record = await self.coord.result(id_)
+            record = await self.store.result(id_)
             if record is None or (record.state in GIVEN_UP and not self.letters[id_]):
                 return False
         return True

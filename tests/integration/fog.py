@@ -32,7 +32,7 @@ from fogactors.config.settings import Settings
 from fogactors.messages import DeadLetter
 from fogactors.messaging.stores import close_store, make_store
 from fogactors.runtime.program import tiers_of
-from fogactors.store import Coord
+from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.deadletter import FATE_TYPE
 from fogactors.wire import Topology, fog_topology
@@ -145,7 +145,7 @@ class Services:
         return replace(self, amqp_url=f"{scheme}://{name}:{password}@{rest.rpartition('@')[2]}")
 
     def environment(self) -> dict[str, str]:
-        urls = {"BUS__URL": self.amqp_url, "BUS__MANAGEMENT_URL": self.management_url, "COORD__URL": self.redis_url}
+        urls = {"BUS__URL": self.amqp_url, "BUS__MANAGEMENT_URL": self.management_url, "STORE__URL": self.redis_url}
         return {f"FOGACTORS_{key}": value for key, value in urls.items() if value}
 
     def api(self, method: str, path: str, body: object = None) -> Any:
@@ -216,22 +216,22 @@ async def connected(services: Services, *, max_body: int = MAX_BODY) -> AsyncIte
 
 
 @asynccontextmanager
-async def store(services: Services) -> AsyncIterator[Coord]:
-    coord = make_store(services.redis_url, "test")
+async def open_store(services: Services) -> AsyncIterator[Store]:
+    store = make_store(services.redis_url, "test")
     try:
-        yield coord
+        yield store
     finally:
         with anyio.CancelScope(shield=True):
-            await close_store(coord)
+            await close_store(store)
 
 
 @asynccontextmanager
 async def submitting(services: Services) -> AsyncIterator[Submitter]:
     """A submitter in this process; open it inside the test. Its connection is not brought back when it is lost."""
     async with (
-        store(services) as coord,
+        open_store(services) as store,
         connected(services) as bus,
-        Submitter(bus, coord, tiers_of(Settings())) as submitter,
+        Submitter(bus, store, tiers_of(Settings())) as submitter,
     ):
         yield submitter
 

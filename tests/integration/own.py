@@ -17,7 +17,7 @@ from typing import Any
 
 import anyio
 
-from fogactors.config.settings import BusSettings, CoordSettings, NodeSettings, Settings
+from fogactors.config.settings import BusSettings, NodeSettings, Settings, StoreSettings
 from fogactors.core import Events
 from fogactors.errors import BusError
 from fogactors.runtime.program import Program
@@ -85,7 +85,7 @@ async def running(
     """`roles` in this process, and a submitter. `tables`: of the settings, in place of the defaults."""
     events = Events()
     recorder = EventRecorder(events)
-    places = {"bus": BusSettings(url=services.amqp_url), "coord": CoordSettings(url=services.redis_url)}
+    places = {"bus": BusSettings(url=services.amqp_url), "store": StoreSettings(url=services.redis_url)}
     settings = Settings(**{"node": NodeSettings(name="here"), **places, **tables})
     async with (
         Program.start(settings, roles, tiers=tiers, events=events, registry=registry) as program,

@@ -18,7 +18,7 @@ from fogactors.config.settings import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter, Task, TaskResult
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
@@ -283,13 +283,13 @@ async def test_a_connection_survives_half_a_minute_of_blocked_loop(fog):
 
 async def watch_beats(services: Services, node: str, handle) -> tuple[list, float]:
     """What is in Redis until the task has ended: it must be there at any time. And how long the task ran."""
-    coord, beats = RedisCoord(services.redis_url), {}
+    store, beats = RedisStore(services.redis_url), {}
     try:
         async with anyio.create_task_group() as group:
 
             async def look() -> None:
                 while True:
-                    [beat] = [each for each in await coord.beats() if each.node == node]
+                    [beat] = [each for each in await store.beats() if each.node == node]
                     beats[beat.at] = beat
                     await anyio.sleep(0.02)
 
@@ -297,7 +297,7 @@ async def watch_beats(services: Services, node: str, handle) -> tuple[list, floa
             result = await handle.outcome(60)
             group.cancel_scope.cancel()
     finally:
-        await coord.close()
+        await store.close()
     return [beat for at, beat in beats.items() if result.started < at < result.finished], (
         result.finished - result.started
     ).total_seconds()

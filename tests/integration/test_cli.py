@@ -85,7 +85,7 @@ async def test_an_unknown_task_fails_at_once_and_names_it(fog):
 def test_one_url_of_a_rabbitmq_is_not_enough_because_it_has_no_store(command, services, words):
     done = command(*words, services=Services("", services.management_url), URL=services.amqp_url)
     assert done.code == 2
-    assert done.err.endswith("has no store; name a Redis, e.g. by FOGACTORS_COORD__URL\n")
+    assert done.err.endswith("has no store; name a Redis, e.g. by FOGACTORS_STORE__URL\n")
     assert len(done.err.splitlines()) == 1
 
 

@@ -56,8 +56,8 @@ async def test_three_blank_nodes_form_one_cluster(brokers):
     assert users == {"admin", "sentinel", "worker1", "submitter", "reaper"}  # and no guest
     flags = await anyio.to_thread.run_sync(brokers.nodes[0].api, "/feature-flags")
     assert {each["state"] for each in flags if each["stability"] == "stable"} == {"enabled"}
-    async with brokers.coord() as coord:
-        assert all([await coord.holder(f"rabbitmq:node:{name}:heartbeat") for name in names])
+    async with brokers.store() as store:
+        assert all([await store.holder(f"rabbitmq:node:{name}:heartbeat") for name in names])
 
 
 @pytest.mark.slow
@@ -295,8 +295,8 @@ async def test_a_stop_drains_and_ends_with_0(brokers):
 
     steps = [(row["step"], row["outcome"]) for row in node.events("StopTurn")][-4:]
     assert steps == [("turn", "ours"), ("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
-    async with brokers.coord() as coord:
-        assert await coord.holder("fog:cluster:stopping") is None
+    async with brokers.store() as store:
+        assert await store.holder("fog:cluster:stopping") is None
     node.start()
     await brokers.wait_whole()
 

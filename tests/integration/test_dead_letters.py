@@ -15,7 +15,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus import Message
-from tests.integration.fog import Fog, connected, parked, store, submitting, until
+from tests.integration.fog import Fog, connected, open_store, parked, submitting, until
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -85,7 +85,7 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
     await fog.role("dlq-reaper")
     executor = await fog.executor()
     async with (
-        store(fog.services) as coord,
+        open_store(fog.services) as store,
         submitting(fog.services) as submitter,
         connected(fog.services, max_body=4 * MIB) as raw,
         parked(fog.services) as letter,
@@ -111,7 +111,7 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
                 assert (result.state, result.error.type, result.attempts) == ("failed", poison.error, found.attempts)
                 assert (found.task_id, found.attempts) == (id_, 0), name
             else:
-                assert await coord.result(id_) is None
+                assert await store.result(id_) is None
                 assert (found.task_id, found.correlation_id) == (None, "order-7"), name
         for queue in ("tasks.normal", "dlq", "retry.1"):
             assert (await raw.inspect(queue)).ready == 0

@@ -25,7 +25,7 @@ from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import publish_letter
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLQ, PARKED
-from tests.integration.fog import Fog, Services, apply_topology, connected, own_vhost, store, submitting, until
+from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, own_vhost, submitting, until
 
 pytestmark = pytest.mark.services
 
@@ -63,10 +63,10 @@ async def indexed(services: Services, **states: str) -> None:
     """Wait until the index has exactly these."""
 
     async def as_wanted() -> bool:
-        found = {letter.id: letter.state async for batch in coord.letters.scan() for letter in batch}
+        found = {letter.id: letter.state async for batch in store.letters.scan() for letter in batch}
         return {key.replace("_", "-"): state for key, state in states.items()} == found
 
-    async with store(services) as coord:
+    async with open_store(services) as store:
         await until(as_wanted, f"an index of {states}")
 
 
@@ -124,14 +124,14 @@ async def test_list_show_edit_and_replay_until_it_succeeds(fog):
         assert (edited.code, edited.out, edited.err) == (0, f"edited {handle.id}, revision 1\n", "")
         replayed = await fog.run("dlq", "replay", handle.id)
         assert (replayed.code, replayed.out, replayed.err) == (0, "replayed 1\n", "")
-        async with store(fog.services) as coord:
+        async with open_store(fog.services) as store:
 
             async def succeeded() -> bool:
-                record = await coord.result(handle.id)
+                record = await store.result(handle.id)
                 return record is not None and record.state == "succeeded"
 
             await until(succeeded, "the edited task")
-            record = await coord.result(handle.id)
+            record = await store.result(handle.id)
             assert (bytes(record.value), record.generation) == (b"7", 1)
 
     assert await listed(fog) == []
@@ -318,7 +318,7 @@ def test_one_line_for_what_cannot_be(command, services):
     assert (nobody.code, nobody.out) == (1, "replayed 0, failed 1\n")
     assert "there is no dead letter 'nobody'" in nobody.err
     away = command("dlq", "list", services=replace(services, redis_url="redis://127.0.0.1:1/0"))
-    assert (away.code, away.err) == (1, "fogactors: Redis at 127.0.0.1:1 refused the connection ([coord] url)\n")
+    assert (away.code, away.err) == (1, "fogactors: Redis at 127.0.0.1:1 refused the connection ([store] url)\n")
     nowhere = command("dlq", "list", services=replace(services, amqp_url="memory://", redis_url="memory://"))
     assert nowhere.code == 2
     assert "memory://" in nowhere.err
@@ -357,7 +357,7 @@ def cpu_s(client: redis.Redis) -> float:
 
 
 async def fill_index(services: Services, count: int = LETTERS) -> None:
-    async with store(services) as coord:
+    async with open_store(services) as store:
         at = None
         for start in range(0, count, 500):
             records = [
@@ -375,7 +375,7 @@ async def fill_index(services: Services, count: int = LETTERS) -> None:
                 )
                 for n in range(start, start + 500)
             ]
-            at = await coord.letters.apply(at, records, start + 499)
+            at = await store.letters.apply(at, records, start + 499)
         assert at == count - 1
 
 

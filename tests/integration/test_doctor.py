@@ -148,7 +148,7 @@ CURED_BY_A_PERSON = (
         Fault(
             lambda site: site.type("redis-cli REPLICAOF 127.0.0.1 1"),
             "the store at * is a replica",
-            "let [coord] url lead to the master",
+            "let [store] url lead to the master",
         ),
     ],
     [

@@ -13,7 +13,7 @@ from fogactors.bus import Message
 from fogactors.messages import Beat, DeadLetter, ErrorInfo
 from fogactors.tasks.deadletter import publish_letter
 from fogactors.wire.topology import DLX, TASKS
-from tests.integration.fog import Fog, Services, connected, store, until
+from tests.integration.fog import Fog, Services, connected, open_store, until
 from tests.services import RedisServer
 
 pytestmark = pytest.mark.services
@@ -41,14 +41,14 @@ async def plant(fog: Fog) -> None:
     vhost, queue = quote(fog.services.vhost, safe=""), quote(f"work.QUEUE{HOSTILE}", safe="")
     fog.services.api("PUT", f"/queues/{vhost}/{queue}", {"durable": True})
     fog.services.api("POST", f"/bindings/{vhost}/e/{TASKS}/q/{queue}", {"routing_key": "hostile"})
-    async with connected(fog.services) as bus, store(fog.services) as coord:
+    async with connected(fog.services) as bus, open_store(fog.services) as store:
         await bus.publish(TASKS, "hostile", Message(b"{}"))
-        now = coord.clock.now()
+        now = store.clock.now()
         error = ErrorInfo(type=f"ERROR{HOSTILE}", message=HOSTILE)
         letter = DeadLetter(id="1", name=f"TASK{HOSTILE}", reason="failed", error=error, body=b"", first=now, last=now)
         await publish_letter(bus, DLX, letter, timeout=10)
         beat = Beat(node=f"NODE{HOSTILE}", role=f"ROLE{HOSTILE}", at=now, clock_skew_s=3600.0)
-        writer = coord.beat_writer()
+        writer = store.beat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 600.0)
         writer.close()
     await fog.role("dlq-reaper")

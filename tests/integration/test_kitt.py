@@ -133,7 +133,7 @@ async def test_fabrication_answers_calls_only_when_it_hears_what_is_asked_for(mo
     part = fabrication.Part(1.0, "petg_clear")
     async with (
         RPCClient(settings.bus.url, exchange=names.RPC) as client,
-        fabrication.running(settings.bus.url, settings.coord.url),
+        fabrication.running(settings.bus.url, settings.store.url),
     ):
         assert asked == ["brain.print.requested", "fabrication.#"]
         await client.call(names.ESTIMATE, part)

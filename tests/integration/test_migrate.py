@@ -29,13 +29,13 @@ from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.ops import migrate
 from fogactors.ops.migrate import Moved, Step, take_step
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.flows import END, FlowHead, Node
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import PARKED, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
-from tests.integration.fog import Fog, Services, connected, store, until
+from tests.integration.fog import Fog, Services, connected, open_store, until
 from tests.store.test_contract_schedules import stored
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -47,8 +47,8 @@ class Up:
     """The broker and the store of a `fogactors up`, in this process."""
 
     def __init__(self, broker: MemoryBroker, services: Services) -> None:
-        self.broker, self.store, self.services = broker, MemoryStore(), services
-        self.bus, self.coord = MemoryBus(broker), MemoryCoord(self.store)
+        self.broker, self.store, self.services = broker, Keyspace(), services
+        self.bus, self.store_client = MemoryBus(broker), MemoryStore(self.store)
 
     async def move(self, part: Literal["store", "queues", "letters"], after: int | None = None) -> Moved:
         step = Step(part=part, to=self.services.amqp_url, store=self.services.redis_url, after=after)
@@ -94,7 +94,7 @@ async def test_messages_move_once_and_in_order(services):
 async def test_nothing_moves_while_a_flow_runs(services):
     async with running(services) as up:
         head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
-        await up.coord.flows.add(head, [Node(number=1, slot=END)], 60)
+        await up.store_client.flows.add(head, [Node(number=1, slot=END)], 60)
         with pytest.raises(FogError, match=r"cannot migrate while flows run \(1, such as a-1.flow\)"):
             await up.move("queues")
 
@@ -233,12 +233,12 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
     now = datetime.now(UTC)
     ended = TaskResult(task_id=one, name="add", state="succeeded", value=Raw(b"3"), finished=now)
     cancelled = TaskResult(task_id=two, name="add", state="cancelled", finished=now)
-    async with running(services) as up, store(services) as new:
-        await up.coord.record(ended)
-        await up.coord.cancel(cancelled)
-        await up.coord.claim(key, one, ttl_s=60)
-        await up.coord.steps.put(one, "charge", "7", 60)
-        await up.coord.confirm(key, one, ttl_s=60)
+    async with running(services) as up, open_store(services) as new:
+        await up.store_client.record(ended)
+        await up.store_client.cancel(cancelled)
+        await up.store_client.claim(key, one, ttl_s=60)
+        await up.store_client.steps.put(one, "charge", "7", 60)
+        await up.store_client.confirm(key, one, ttl_s=60)
         await up.move("store")
         result = await new.result(one)
         assert result is not None
@@ -251,8 +251,8 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
 
 async def test_schedules_are_copied_and_a_repeated_step_does_not_turn_them_back(services):
     old = stored(f"s{uuid4().hex}/report", "old")
-    async with running(services) as up, store(services) as new:
-        await up.coord.schedules.swap(old.id, "", old)
+    async with running(services) as up, open_store(services) as new:
+        await up.store_client.schedules.swap(old.id, "", old)
         await up.move("store")
         assert await new.schedules.swap(old.id, "old", stored(old.id, "later"))
         await up.move("store")
@@ -312,10 +312,10 @@ async def test_tasks_that_wait_run_on_the_new_broker(shop: str, fog: Fog, is_run
     assert (moved["moved"][f"work.{shop}"], moved["left"], moved["held"]) == (2, 0, 0)
     (fog.folder / f"{shop}.py").write_text(SHOP.format(name=shop))
     await fog.start("worker", f"{shop}:shop").line("is up")
-    async with store(fog.services) as coord:
+    async with open_store(fog.services) as store:
 
         async def have_ended() -> bool:
-            results = [await coord.result(each) for each in ids]
+            results = [await store.result(each) for each in ids]
             return [each and bytes(each.value or b"") for each in results] == [b"2", b"4"]
 
         await until(have_ended, "the results")

@@ -8,7 +8,7 @@ from msgspec import Raw
 
 from fogactors.errors import WorkerLost
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
-from tests.integration.fog import connected, parked, store, submitting, until
+from tests.integration.fog import connected, open_store, parked, submitting, until
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
@@ -40,7 +40,7 @@ async def test_one_poisoned_task_among_fifty_is_the_only_dead_letter(fog):
     (fog.folder / "poison.py").write_text(POISON)
     trace = fog.folder / "trace"
     await fog.role("dlq-reaper")
-    async with submitting(fog.services) as submitter, store(fog.services) as coord, parked(fog.services) as letter:
+    async with submitting(fog.services) as submitter, open_store(fog.services) as store, parked(fog.services) as letter:
         poison = await submitter.submit_raw("poison.kill", args(trace=str(trace)), tier="light")
         name = f"{fog.module}.append"
         innocents = [
@@ -49,7 +49,7 @@ async def test_one_poisoned_task_among_fifty_is_the_only_dead_letter(fog):
         ]
 
         async def all_have_ended() -> bool:
-            return None not in [await coord.result(handle.id) for handle in (poison, *innocents)]
+            return None not in [await store.result(handle.id) for handle in (poison, *innocents)]
 
         deaths = 0
         while True:

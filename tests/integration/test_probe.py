@@ -32,7 +32,7 @@ async def test_a_role_that_waits_for_its_broker_lives_and_is_not_ready(fog):
 async def test_a_role_is_ready_with_its_broker_and_its_store_and_says_which_is_missing(fog):
     port, lonely = str(free_port()), str(free_port())
     role = fog.start("run", "dlq-reaper", PROBE__PORT=port)
-    other = fog.start("run", "dlq-reaper", PROBE__PORT=lonely, COORD__URL=f"redis://127.0.0.1:{free_port()}/0")
+    other = fog.start("run", "dlq-reaper", PROBE__PORT=lonely, STORE__URL=f"redis://127.0.0.1:{free_port()}/0")
     for each in (role, other):
         await each.line("dlq-reaper is up")
 

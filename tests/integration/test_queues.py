@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from fogactors.bus import Message
-from fogactors.config.settings import BusSettings, CoordSettings, Settings
+from fogactors.config.settings import BusSettings, Settings, StoreSettings
 from fogactors.ops.queues import Queues, read_queues
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
 from tests.integration.fog import Services, connected, until
@@ -26,7 +26,7 @@ async def fill(services: Services, count: int) -> None:
 
 async def look(services: Services) -> Queues:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
-    return await read_queues(Settings(bus=bus, coord=CoordSettings(url=services.redis_url)))
+    return await read_queues(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
 
 
 @pytest.mark.also_up

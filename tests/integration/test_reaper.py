@@ -21,11 +21,11 @@ from msgspec import Raw
 from fogactors.bus import Message
 from fogactors.bus.base import Bus
 from fogactors.messages import DeadLetter, DeadLetterFate
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from fogactors.tasks.deadletter import FATE_TYPE, publish_letter
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import PARKED, TASK_DELIVERY_LIMIT
-from tests.integration.fog import Command, Fog, Services, connected, store, submitting, until
+from tests.integration.fog import Command, Fog, Services, connected, open_store, submitting, until
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
@@ -36,7 +36,7 @@ AHEAD = 2
 
 
 @asynccontextmanager
-async def own_index(fog: Fog) -> AsyncIterator[RedisCoord]:
+async def own_index(fog: Fog) -> AsyncIterator[RedisStore]:
     server = RedisServer()
     try:
         await server.start()
@@ -44,8 +44,8 @@ async def own_index(fog: Fog) -> AsyncIterator[RedisCoord]:
         skip_or_fail(error)
     fog.services = replace(fog.services, redis_url=server.url)
     try:
-        async with store(fog.services) as coord:
-            yield coord
+        async with open_store(fog.services) as store:
+            yield store
     finally:
         with anyio.CancelScope(shield=True):
             await server.stop(grace_s=0)
@@ -63,9 +63,9 @@ def unbound(services: Services, exchange: str) -> Iterator[None]:
         services.api("POST", place, {"routing_key": ""})
 
 
-async def in_index(coord: RedisCoord, id_: str, **wanted: object) -> None:
+async def in_index(store: RedisStore, id_: str, **wanted: object) -> None:
     async def there() -> bool:
-        entry = await coord.letters.get(id_)
+        entry = await store.letters.get(id_)
         return entry is not None and all(getattr(entry, key) == value for key, value in wanted.items())
 
     await until(there, f"{id_} in the index with {wanted}")
@@ -128,14 +128,14 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
     """First before the letter is in the stream, then behind it, where each leaves a copy."""
     id_ = f"lost-{uuid4().hex}"
     policy = {"DLQ__WORKER_LOST__REPLAY_AFTER_S": "1"}
-    async with own_index(fog) as coord, connected(fog.services) as bus:
+    async with own_index(fog) as store, connected(fog.services) as bus:
         with unbound(fog.services, "retry.1"):
             with unbound(fog.services, PARKED):
                 await lost_task(bus, id_)
                 await killed_holding(fog, bus, KILLS // 2, **policy)
             await killed_holding(fog, bus, KILLS - KILLS // 2, **policy)
         last = await fog.role("dlq-reaper", **policy)
-        await in_index(coord, id_, state="replayed", generation=0)
+        await in_index(store, id_, state="replayed", generation=0)
 
         async def empty() -> bool:
             return (await bus.inspect("dlq")).ready == 0
@@ -150,8 +150,8 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
         assert {(each.generation, each.state) for each in records if isinstance(each, DeadLetterFate)} == {
             (0, "replayed")
         }
-        assert len([entry async for batch in coord.letters.scan() for entry in batch if entry.id == id_]) == 1
-        result = await coord.result(id_)
+        assert len([entry async for batch in store.letters.scan() for entry in batch if entry.id == id_]) == 1
+        result = await store.result(id_)
         assert (result.state, result.attempts) == ("worker_lost", TASK_DELIVERY_LIMIT + 1)
 
         async def back() -> bool:
@@ -164,15 +164,15 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
 
 
 async def test_an_index_that_was_flushed_comes_back(fog):
-    async with own_index(fog) as coord, connected(fog.services) as bus:
+    async with own_index(fog) as store, connected(fog.services) as bus:
         reaper = await fog.role("dlq-reaper")
         now = datetime.now(UTC)
         ids = [f"flushed-{n}-{uuid4().hex}" for n in range(300)]
         for id_ in ids:
             letter = DeadLetter(id=id_, reason="failed", body=b"x" * 1000, origin="q", first=now, last=now)
             await publish_letter(bus, PARKED, letter, timeout=10)
-        await in_index(coord, ids[-1])
-        before = {entry.id: entry async for batch in coord.letters.scan() for entry in batch}
+        await in_index(store, ids[-1])
+        before = {entry.id: entry async for batch in store.letters.scan() for entry in batch}
         assert before.keys() >= set(ids)
 
         async with redis.asyncio.from_url(fog.services.redis_url) as client:
@@ -180,30 +180,30 @@ async def test_an_index_that_was_flushed_comes_back(fog):
         await reaper.line("LetterIndexBehind")
 
         async def whole() -> bool:
-            return len([entry async for batch in coord.letters.scan() for entry in batch]) == len(before)
+            return len([entry async for batch in store.letters.scan() for entry in batch]) == len(before)
 
         await until(whole, "the index is whole again")
-        assert {entry.id: entry async for batch in coord.letters.scan() for entry in batch} == before
+        assert {entry.id: entry async for batch in store.letters.scan() for entry in batch} == before
         assert (await reaper.stop()).code == 0
 
 
 async def test_an_index_of_another_stream_is_brought_back_to_this_one(fog):
     """As after a broker that lost its data: the index stands where this stream will come in years."""
-    async with own_index(fog) as coord, connected(fog.services) as bus:
-        await coord.letters.apply(None, [], 1_000_000)
+    async with own_index(fog) as store, connected(fog.services) as bus:
+        await store.letters.apply(None, [], 1_000_000)
         now, id_ = datetime.now(UTC), f"anew-{uuid4().hex}"
         await publish_letter(
             bus, PARKED, DeadLetter(id=id_, reason="failed", body=b"", first=now, last=now), timeout=10
         )
         reaper = await fog.role("dlq-reaper")
-        await in_index(coord, id_)
-        assert await coord.letters.position() < 1_000_000
+        await in_index(store, id_)
+        assert await store.letters.position() < 1_000_000
         assert not reaper.logged("ActorExited")
 
 
 async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_first_delivery(fog):
     """Behaviour 13 of what users ask for, in the index; for those that an executor met and those that it did not."""
-    async with own_index(fog) as coord, connected(fog.services) as bus:
+    async with own_index(fog) as store, connected(fog.services) as bus:
         await fog.role("dlq-reaper")
         executor = await fog.executor()
         places = {
@@ -213,8 +213,8 @@ async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_fir
         for id_, (exchange, key, worker, queue) in places.items():
             began = datetime.now(UTC)
             await bus.publish(exchange, key, Message(b"\xff\x00garbage", "", id_, correlation_id="order-7"))
-            await in_index(coord, id_)
-            entry = await coord.letters.get(id_)
+            await in_index(store, id_)
+            entry = await store.letters.get(id_)
             assert (entry.reason, entry.state, entry.queue, entry.attempts) == ("malformed", "parked", queue, 0)
             assert entry.error.startswith("WireError: ")
             assert entry.worker.endswith(worker)
@@ -229,7 +229,7 @@ async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_fir
 async def test_a_policy_replays_until_somebody_can(fog):
     """An unknown task is given up on, comes back by itself, and meets a worker that has been updated meanwhile."""
     policy = {"DLQ__UNKNOWN_TASK__REPLAY_AFTER_S": "1", "DLQ__UNKNOWN_TASK__MAX_REPLAYS": "1000"}
-    async with own_index(fog) as coord, submitting(fog.services) as submitter:
+    async with own_index(fog) as store, submitting(fog.services) as submitter:
         reaper = await fog.role("dlq-reaper", **policy)
         old = await fog.role("tier-executor", "--tier", "light")
         handle = await submitter.submit_raw(f"{fog.module}.add", Raw(b'{"a": 41}'))
@@ -238,12 +238,12 @@ async def test_a_policy_replays_until_somebody_can(fog):
         await fog.executor()
 
         async def succeeded() -> bool:
-            result = await coord.result(handle.id)
+            result = await store.result(handle.id)
             return result is not None and result.state == "succeeded"
 
         await until(succeeded, "its success is recorded over its failure")
-        generation = (await coord.result(handle.id)).generation
+        generation = (await store.result(handle.id)).generation
         assert generation >= 1
-        await in_index(coord, handle.id, state="replayed", generation=generation - 1, reason="unknown_task")
-        entry = await coord.letters.get(handle.id)
+        await in_index(store, handle.id, state="replayed", generation=generation - 1, reason="unknown_task")
+        entry = await store.letters.get(handle.id)
         assert entry.by.endswith("/dlq-reaper")

@@ -13,7 +13,7 @@ from msgspec import Raw
 from fogactors.bus.amqp import AmqpBus
 from fogactors.tasks.client.submitter import Submitter
 from tests.images.conf import redis_manner
-from tests.integration.fog import Fog, connected, store, submitting, until
+from tests.integration.fog import Fog, connected, open_store, submitting, until
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.power import MortalRedis
 from tests.services.stall import REDIS_SYNC, held_thread
@@ -103,10 +103,10 @@ async def cut_the_power(server: RedisServer) -> None:
 async def without_end(fog: Fog, ids: set[str]) -> set[str]:
     """Those that have neither a record nor a dead letter when no more of them get one."""
     open_ids, news_at = set(ids), anyio.current_time()
-    async with store(fog.services) as coord:
+    async with open_store(fog.services) as store:
         while open_ids and anyio.current_time() < news_at + SILENT_S:
-            dead = {each.task_id async for letters in coord.letters.scan() for each in letters}
-            ended = [each for each in open_ids if each in dead or await coord.result(each) is not None]
+            dead = {each.task_id async for letters in store.letters.scan() for each in letters}
+            ended = [each for each in open_ids if each in dead or await store.result(each) is not None]
             if ended:
                 open_ids.difference_update(ended)
                 news_at = anyio.current_time()

@@ -248,8 +248,8 @@ async def test_a_permission_that_is_taken_away_is_no_task_s_fault(fog):
         try:
             admin.execute_command("ACL", "SETUSER", name, *everything)
             url = f"redis://{name}:secret@{fog.services.redis_url.rpartition('@')[2]}"
-            reaper = await fog.role("dlq-reaper", COORD__URL=url)
-            executor = await fog.executor(COORD__URL=url)
+            reaper = await fog.role("dlq-reaper", STORE__URL=url)
+            executor = await fog.executor(STORE__URL=url)
             admin.execute_command("ACL", "SETUSER", name, "-@write", "-@scripting")
             submit = fog.start_submit("add", "a=1")
             told = await executor.line("ResultUnrecorded")

@@ -14,7 +14,7 @@ import pytest
 from fogactors.tasks.history import records_of
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import run_id
-from tests.integration.fog import Command, Fog, Services, store, until
+from tests.integration.fog import Command, Fog, Services, open_store, until
 from tests.store.test_contract_history import chunks_in
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -72,8 +72,8 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
             workers.append(fog.start("worker", f"{name}:service", "--tier", "light"))
     for worker in workers:
         await worker.line(" is up ", timeout=60)
-    async with store(fog.services) as coord:
-        client = ScheduleClient(coord)
+    async with open_store(fog.services) as store:
+        client = ScheduleClient(store)
         await until(lambda: len({each.split("/")[1] for each in starts(fog)}) == schedules, "all schedules")
         first = (await client.now()).replace(microsecond=0) + timedelta(seconds=1)
         dues = [first + timedelta(seconds=second) for second in range(seconds)]
@@ -86,10 +86,10 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
         for task_id, due in sorted(expected.items(), key=lambda each: each[1]):
 
             async def has_ended(task_id=task_id) -> bool:
-                return await coord.result(task_id) is not None
+                return await store.result(task_id) is not None
 
             await until(has_ended, f"the end of {task_id}", timeout=60)
-            result = await coord.result(task_id)
+            result = await store.result(task_id)
             assert result.state == "succeeded"
             assert result.created > due - timedelta(seconds=2), "a worker went by its own clock"
     killed, found = {victim.process.pid for victim in victims}, starts(fog)
@@ -112,8 +112,8 @@ async def test_a_worker_after_a_week_without_any_does_what_missed_says(fog: Fog)
         schedule.declared -= timedelta(days=7)
         return schedule
 
-    async with store(fog.services) as coord:
-        client, worker = ScheduleClient(coord), await start_worker(fog, name)
+    async with open_store(fog.services) as store:
+        client, worker = ScheduleClient(store), await start_worker(fog, name)
 
         async def are_stored() -> bool:
             return len(await client.list(name)) == len(policies)
@@ -126,7 +126,7 @@ async def test_a_worker_after_a_week_without_any_does_what_missed_says(fog: Fog)
         await until(lambda: len(starts(fog)) == 8, "the late runs")
         assert (await worker.stop()).code == 0
         assert [each.missed for each in await client.list(name)] == [0, 6, 7]
-        records = [each for chunk in await chunks_in(coord) for each in records_of(chunk)]
+        records = [each for chunk in await chunks_in(store) for each in records_of(chunk)]
         assert set(starts(fog)) <= {each.id for each in records if each.state == "queued"}
     assert {line["schedule"].partition("/")[2]: line["kept"] for line in worker.logged("RunsMissed")} == policies
 

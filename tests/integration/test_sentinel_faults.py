@@ -104,7 +104,7 @@ async def _raise_everywhere(brokers: Brokers, times: int) -> None:
         context = dataclasses.replace(
             role_context(settings, services), backoff=Backoff(first_s=0.005, max_s=0.01), intensity=Intensity(5, 1.0)
         )
-        stack.push_async_callback(context.coord.close)
+        stack.push_async_callback(context.store.close)
         state = node_sentinel.state_of(context, env)
         bombs = Bombs()
         tree = bombs.lay(node_sentinel.tree(context, state))

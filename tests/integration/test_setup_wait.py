@@ -8,7 +8,7 @@ from urllib.parse import quote
 import anyio
 import pytest
 
-from fogactors.config.settings import BusSettings, CoordSettings, Settings
+from fogactors.config.settings import BusSettings, Settings, StoreSettings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, TopologyMismatch
 from fogactors.runtime.remote import Remote
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 def settings(services, wait_s: float, url: str = "") -> Settings:
     bus = BusSettings(url=url or services.amqp_url, boot_wait_s=DEADLINE_S, setup_wait_s=wait_s)
-    return Settings(bus=bus, coord=CoordSettings(url=services.redis_url))
+    return Settings(bus=bus, store=StoreSettings(url=services.redis_url))
 
 
 async def opened(asked: Settings, up: anyio.Event) -> None:

@@ -11,12 +11,12 @@ import pytest
 import redis
 
 from fogactors.bus import Message
-from fogactors.config.settings import BusSettings, CoordSettings, Settings
+from fogactors.config.settings import BusSettings, Settings, StoreSettings
 from fogactors.messages import Beat
 from fogactors.ops.problems import problems_of
 from fogactors.ops.status import read_facts
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING, TASKS
-from tests.integration.fog import Fog, Services, apply_topology, connected, store, until
+from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, until
 from tests.integration.own import Own
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -39,7 +39,7 @@ def alone(own: Own, tmp_path) -> Iterator[Fog]:
 
 async def found(services: Services) -> list[str]:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
-    facts = await read_facts(Settings(bus=bus, coord=CoordSettings(url=services.redis_url)))
+    facts = await read_facts(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
     return [problem.what for problem in problems_of(facts)]
 
 
@@ -112,9 +112,9 @@ async def test_a_memory_alarm_is_a_problem(own):
 
 
 async def test_a_wrong_clock_is_a_problem(own):
-    async with store(own.services) as coord:
-        beat = Beat(node="edge7", role="tier-executor-light", at=coord.clock.now(), clock_skew_s=3600.0)
-        writer = coord.beat_writer()
+    async with open_store(own.services) as store:
+        beat = Beat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
+        writer = store.beat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 60.0)
         await see(own.services, "the clock of edge7 is 3600 s ahead of the store's")
         await anyio.to_thread.run_sync(writer.withdraw, beat)
@@ -141,7 +141,7 @@ async def test_a_store_that_is_a_replica_is_a_problem(own):
 
 async def test_services_that_are_down_are_told_one_by_one(own):
     await own.redis.kill9()
-    await see(own.services, "refused the connection ([coord] url)")
+    await see(own.services, "refused the connection ([store] url)")
     await own.broker.kill9()
     broker, redis = await found(own.services)
     assert broker.startswith("the broker ([bus] url) cannot be reached: ")

@@ -12,8 +12,8 @@ from urllib.parse import quote
 import anyio
 import pytest
 
-from fogactors.errors import CoordError, CoordRefused
-from fogactors.store.client import RedisCoord
+from fogactors.errors import StoreError, StoreRejected
+from fogactors.store.client import RedisStore
 from tests.integration.fog import Fog, Services, until
 from tests.integration.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -86,15 +86,15 @@ async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
         return "no luck" in (await fog.run("dlq", "list", "--json", **on)).out
 
     await until(parked, f"the dead letter, in {reaper}")
-    coord = RedisCoord(secure.redis.url)
+    store = RedisStore(secure.redis.url)
     try:
 
         async def beats() -> bool:
-            return "edge7" in {beat.node for beat in await coord.beats()}
+            return "edge7" in {beat.node for beat in await store.beats()}
 
         await until(beats, "a heartbeat, from the thread's own connection")
     finally:
-        await coord.close()
+        await store.close()
     for command in (executor, reaper):
         assert (await command.stop()).code == 0
 
@@ -106,12 +106,12 @@ async def test_a_plain_client_gets_nowhere(fog: Fog, secure: Secure):
     done = await fog.run("topology", "diff", services=secure.services)
     assert done.code == 3, done
     assert "the management API" in done.said[0]
-    coord = RedisCoord(secure.services.redis_url)
+    store = RedisStore(secure.services.redis_url)
     try:
-        with pytest.raises(CoordError):
-            await coord.open()
+        with pytest.raises(StoreError):
+            await store.open()
     finally:
-        await coord.close()
+        await store.close()
 
 
 async def test_servers_that_another_authority_has_signed_are_refused_in_one_line(fog: Fog, secure: Secure):
@@ -121,12 +121,12 @@ async def test_servers_that_another_authority_has_signed_are_refused_in_one_line
         assert done.code == 2, done
         assert len(done.said) == 1
         assert "shows a certificate that is not trusted" in done.said[0]
-    coord = RedisCoord(secure.redis.url.replace(str(secure.ca), str(secure.foreign)))
+    store = RedisStore(secure.redis.url.replace(str(secure.ca), str(secure.foreign)))
     try:
-        with pytest.raises(CoordRefused, match="shows a certificate that is not trusted"):
-            await coord.open()
+        with pytest.raises(StoreRejected, match="shows a certificate that is not trusted"):
+            await store.open()
     finally:
-        await coord.close()
+        await store.close()
 
 
 async def test_tls_to_servers_that_are_plain_is_refused(fog: Fog, secure: Secure, shared_services: Services):

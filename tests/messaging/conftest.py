@@ -29,7 +29,7 @@ class Place(Protocol):
 
     url: str
     store: str
-    """The URL of the coordination store beside it."""
+    """The URL of the store beside it."""
 
     def cut(self) -> int:
         """Reset every connection; new ones are accepted. Returns how many there were."""

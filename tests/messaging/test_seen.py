@@ -7,21 +7,21 @@ from collections.abc import Callable
 import pytest
 
 from fogactors.messaging.seen import Seen
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.testing import FakeClock
 
 pytestmark = pytest.mark.asyncio
 
 
 def seen(
-    store: MemoryStore | None = None,
+    keyspace: Keyspace | None = None,
     clock: Callable[[], float] | None = None,
     *,
     window_s: float = 60,
     most: int = 100,
 ) -> Seen:
-    coord = None if store is None else MemoryCoord(store)
-    return Seen("event a", window_s, coord, clock=clock or FakeClock(), most=most)
+    store = None if keyspace is None else MemoryStore(keyspace)
+    return Seen("event a", window_s, store, clock=clock or FakeClock(), most=most)
 
 
 async def test_an_event_is_forgotten_after_the_window():
@@ -43,14 +43,14 @@ async def test_the_oldest_events_are_forgotten_beyond_the_limit():
 
 
 async def test_without_a_window_nothing_is_remembered():
-    memory = seen(MemoryStore(), window_s=0)
+    memory = seen(Keyspace(), window_s=0)
     await memory.mark("e")
     assert not await memory.handled("e")
 
 
 async def test_processes_share_handled_events_through_the_store():
-    store = MemoryStore()
-    one, two, other_group = seen(store), seen(store), Seen("event b", 60, MemoryCoord(store))
+    store = Keyspace()
+    one, two, other_group = seen(store), seen(store), Seen("event b", 60, MemoryStore(store))
     assert not await one.handled("e")
     one.leave("e")  # its handler failed, or its process died
     assert not await two.handled("e")
@@ -60,7 +60,7 @@ async def test_processes_share_handled_events_through_the_store():
 
 
 async def test_an_unavailable_store_lets_duplicates_through_and_stops_nothing():
-    store = MemoryStore()
+    store = Keyspace()
     one, two = seen(store), seen(store)
     store.away = True
     assert not await one.handled("e")

@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from .blocking.conftest import programs
-from .blocking.programs import Programs
+from tests.blocking.conftest import programs
+from tests.blocking.programs import Programs
 
 __all__ = ["programs"]  # a fixture
 

@@ -17,7 +17,7 @@ import pytest
 from fogactors import PermanentError
 from fogactors.bus import Delivery, Message
 from fogactors.core import Events
-from fogactors.errors import BusUnavailable, CoordUnavailable, QueueFull
+from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable
 from fogactors.messages import DeadLetter
 from fogactors.messaging import QueueTask, TaskQueue, embedded_broker
 from fogactors.messaging.embedded import embedded_store
@@ -277,13 +277,13 @@ async def test_without_an_available_store_tasks_run_and_keys_are_refused():
         got = Got()
         queue.register_handler("t", got.hear)
         embedded_store(url).away = True
-        with pytest.raises(CoordUnavailable):
+        with pytest.raises(StoreUnavailable):
             await queue.submit("t", 1, idempotency_key="k")
         assert await queue.size() == 0
         await queue.start()
         handle = await queue.submit("t", 2)
         await got.wait(1)
-        with pytest.raises(CoordUnavailable, match="cancel it again"):
+        with pytest.raises(StoreUnavailable, match="cancel it again"):
             await handle.cancel()
         pending = embedded_broker(url).depths()["results.pending"]
         await eventually(lambda: embedded_broker(url).depths()["results.pending"].ready == 1, f"it waits: {pending}")

@@ -12,7 +12,7 @@ from msgspec import Raw
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.messages import DeadLetter, DeadLetterFate, ErrorInfo, Task
 from fogactors.ops.dlq import Operator, Selection
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, publish_letter
@@ -51,13 +51,13 @@ class Desk:
     def __init__(self, broker: MemoryBroker, bus: MemoryBus) -> None:
         self.broker = broker
         self.bus = bus
-        self.store = MemoryStore()
-        self.coord = MemoryCoord(self.store, Frozen())
-        self.index = self.coord.letters
+        self.store = Keyspace()
+        self.store_client = MemoryStore(self.store, Frozen())
+        self.index = self.store_client.letters
         self.told: list[str] = []
 
     def operator(self, **options: Any) -> Operator:
-        return Operator(self.bus, self.coord, tell=self.told.append, **options)
+        return Operator(self.bus, self.store_client, tell=self.told.append, **options)
 
     async def park(self, *letters: DeadLetter) -> None:
         for letter in letters:

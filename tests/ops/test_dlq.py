@@ -5,7 +5,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus import Message
-from fogactors.errors import BusUnavailable, CoordUnavailable, DeadLetterMissing, TaskArgumentError, WireError
+from fogactors.errors import BusUnavailable, DeadLetterMissing, StoreUnavailable, TaskArgumentError, WireError
 from fogactors.messages import Task, TaskResult
 from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.registry import Registry
@@ -28,7 +28,7 @@ def ids(count):
 
 
 async def chosen(here, **filters):
-    return [letter.id async for batch in find(here.coord, Selection(**filters)) for letter in batch]
+    return [letter.id async for batch in find(here.store_client, Selection(**filters)) for letter in batch]
 
 
 # -- choosing
@@ -110,7 +110,9 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
         assert "already at 2030-01-01 12:00:00 UTC by fogactors dlq" in here.told[0]
         assert [each.generation for each in await here.tasks()] == [1]
         # It ran meanwhile, and an executor does not run a generation whose end is recorded.
-        await here.coord.record(TaskResult(task_id="a", name="shop.add", state="succeeded", generation=1, finished=NOW))
+        await here.store_client.record(
+            TaskResult(task_id="a", name="shop.add", state="succeeded", generation=1, finished=NOW)
+        )
         assert (await here.operator().replay(Selection(ids=("a",)), again=True)).done == 1
         assert [each.generation for each in await here.tasks()] == [2]
         await here.catch_up()
@@ -176,7 +178,7 @@ async def test_a_store_that_is_away_ends_it_before_anything_is_published():
     async with desk() as here:
         await here.park(letter_of("a"))
         here.store.away = True
-        with pytest.raises(CoordUnavailable):
+        with pytest.raises(StoreUnavailable):
             await here.operator().replay(EVERYTHING)
         assert await here.tasks() == []
 
@@ -292,7 +294,7 @@ async def test_a_replay_after_an_edit_takes_the_edited_one():
         await here.park(letter, letter_of("b"))
         operator = here.operator()
         new = edited(await operator.read(await operator.get("a")), b'{"a":7,"b":7}', add)
-        await operator.store(new)
+        await operator.append(new)
         await here.catch_up()
         assert await operator.wait_indexed(new)
         assert (await operator.replay(EVERYTHING)).done == 2
@@ -305,7 +307,7 @@ async def test_an_edit_that_nobody_indexes_is_noticed(monkeypatch):
     async with desk() as here:
         await here.park(letter_of("a"))
         new = edited(letter_of("a"), b'{"a":7}', add)
-        await here.operator().store(new)
+        await here.operator().append(new)
         assert not await here.operator().wait_indexed(new)
 
 

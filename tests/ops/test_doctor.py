@@ -10,7 +10,7 @@ from fogactors.config.settings import load
 from fogactors.ops.doctor import Setup, findings_of
 from tests.ops.test_problems import WELL
 
-SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_COORD__URL": "redis://r"}, default_ok=True)
+SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
 GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", keeps=True, sync="always"))
 
 

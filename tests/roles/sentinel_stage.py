@@ -105,7 +105,7 @@ async def stage(
         tasks.start_soon(listener.serve, answer)
         broker.declare(fog_topology())
         services = Embedded(broker)
-        here.store = services.store
+        here.store = services.keyspace
         cluster = ClusterSettings(
             nodes=nodes,
             node=A,
@@ -123,7 +123,7 @@ async def stage(
         finally:
             with anyio.CancelScope(shield=True):
                 await here.sentinel.server.kill()
-                await context.coord.close()
+                await context.store.close()
             tasks.cancel_scope.cancel()
     await listener.aclose()
 

@@ -189,7 +189,7 @@ async def test_a_draining_program_still_answers_where_and_cancel():
     async def operate(program):
         bus = MemoryBus(program.services.broker, name="operator")
         await bus.open()
-        async with Submitter(bus, program.context.coord, program.context.tiers) as submitter:
+        async with Submitter(bus, program.context.store, program.context.tiers) as submitter:
             handle = await submitter.submit(wait_for, "d")
             await recorder.wait_for(TaskStarted, task_id=handle.id)
             leaving.set()

@@ -9,7 +9,7 @@ from fogactors.core import ActorExited, ActorStarted
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles.dlq import indexer as dlq_indexer
 from fogactors.roles.dlq.indexer import PREFETCH, LetterIndexAway, LetterIndexBehind, LetterRecordSkipped
-from fogactors.store import MemoryCoord
+from fogactors.store import MemoryStore
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, publish_fate, publish_letter
 from fogactors.tasks.replay import DlqConfig, DlqPolicy, entry_of
 from fogactors.testing.kit import eventually
@@ -108,7 +108,7 @@ async def test_indexing_resumes_at_the_position_of_the_index():
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
         system.store.letters.wipe()
-        await MemoryCoord(system.store).letters.apply(None, [], 0)
+        await MemoryStore(system.store).letters.apply(None, [], 0)
         await indexed(system, 1)
         assert list(table(system)) == ["a-2"]
 
@@ -119,7 +119,7 @@ async def test_an_indexer_continues_behind_another_that_is_ahead(monkeypatch):
         await park(system, letter("a-1"))
         await indexed(system, 0)
         # The other has read what comes next before we have.
-        await MemoryCoord(system.store).letters.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
+        await MemoryStore(system.store).letters.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
         await park(system, letter("a-2"), letter("a-3"), letter("a-4"))
         await indexed(system, 3)
         assert [entry.offset for entry in table(system).values()] == [0, 1, 2, 3]
@@ -131,7 +131,7 @@ async def test_a_redeclared_stream_is_read_from_its_start():
     async with reaper() as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)
-        await MemoryCoord(system.store).letters.apply(0, [], 1000)
+        await MemoryStore(system.store).letters.apply(0, [], 1000)
         system.actors.ref(INDEXER).kill()
         await system.recorder.wait_for(ActorStarted, path=INDEXER, incarnation=2)
         await indexed(system, 0)
@@ -144,17 +144,17 @@ async def test_a_redeclared_stream_is_read_from_its_start():
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
 async def test_without_the_store_letters_are_stored_and_indexed_later(monkeypatch, how):
-    monkeypatch.setattr(dlq_indexer, "COORD_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(dlq_indexer, "STORE_TIMEOUT_S", 0.05)
     switch = {"hangs": how == "hangs"}
 
     class Letters(Hanging):
         @property
         def letters(self):
-            index = Hanging(self._coord.letters, "apply", "position")
+            index = Hanging(self._store.letters, "apply", "position")
             index.hangs = switch["hangs"]
             return index
 
-    async with reaper(wrap_coord=Letters) as system:
+    async with reaper(wrap_store=Letters) as system:
         system.store.away = how == "away"
         away = await system.recorder.wait_for(LetterIndexAway)
         assert away.away

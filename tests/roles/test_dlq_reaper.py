@@ -12,7 +12,7 @@ from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.deadletter import FATE_TYPE, publish_letter
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
 from fogactors.tasks.replay import DlqConfig, DlqPolicy
@@ -66,7 +66,7 @@ async def test_an_existing_result_is_kept():
     async with reaper_alone() as system:
         handle = await system.submit(tasks.add, 1, 2)
         done = TaskResult(task_id=handle.id, name="t", state="succeeded", finished=NOW)
-        await MemoryCoord(system.store).record(done)
+        await MemoryStore(system.store).record(done)
         got = []
         consumer = await system.bus.consume("tasks.normal", got.append, prefetch=1)
         for n in range(TASK_DELIVERY_LIMIT + 1):
@@ -105,7 +105,7 @@ async def dies(_reaper, _held, error):
 @pytest.mark.parametrize(
     ("owner", "step"),
     [
-        (MemoryCoord, "record"),
+        (MemoryStore, "record"),
         (dlq_reaper, "publish_letter"),
         (MemoryDelivery, "ack"),
     ],
@@ -138,14 +138,14 @@ async def test_a_crash_at_any_step_loses_neither_the_result_nor_the_letter(monke
 
 
 async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it(monkeypatch):
-    monkeypatch.setattr(dlq_reaper, "COORD_TIMEOUT_S", 60)
+    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 60)
     hanging = []
 
-    def wrap(coord):
-        hanging.append(Hanging(coord, "record"))
+    def wrap(store):
+        hanging.append(Hanging(store, "record"))
         return hanging[0]
 
-    async with reaper_alone(wrap_coord=wrap) as system:
+    async with reaper_alone(wrap_store=wrap) as system:
         handle = await lost_task(system)
         await eventually(lambda: hanging[0].asked == 1, "it records")
         hanging[0].hangs = False
@@ -158,12 +158,12 @@ async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it(monk
 async def test_a_second_result_is_reported_as_a_duplicate():
     async with reaper_alone() as system:
         done = TaskResult(task_id="b-1", name="t", state="succeeded", finished=NOW, attempts=1, worker="edge-1")
-        await MemoryCoord(system.store).record(done)
+        await MemoryStore(system.store).record(done)
         late = TaskResult(task_id="b-1", name="t", state="failed", finished=NOW, attempts=2, worker="edge-2")
         await system.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(late), type="result"))
         event = await system.recorder.wait_for(DuplicateResult, task_id="b-1")
         assert (event.worker, event.name, event.attempt) == ("edge-2", "t", 2)
-        assert (await MemoryCoord(system.store).result("b-1")).worker == "edge-1"
+        assert (await MemoryStore(system.store).result("b-1")).worker == "edge-1"
         await all_done(system)
 
 
@@ -275,11 +275,11 @@ async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
         assert (fates(system), on_the_ladder(system)) == ([], 0)
 
 
-INDEX = type(MemoryCoord(MemoryStore()).letters)
+INDEX = type(MemoryStore(Keyspace()).letters)
 STEPS = [
     (dlq_reaper, "publish_letter"),
     (INDEX, "get"),
-    (MemoryCoord, "result"),
+    (MemoryStore, "result"),
     (MemoryBus, "publish"),
     (INDEX, "mark"),
     (dlq_reaper, "publish_fate"),
@@ -313,7 +313,7 @@ async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(m
         between = (step, when) in {("publish", "after"), ("mark", "before")}
         assert on_the_ladder(system) == (2 if between else 1)
         assert set(fates(system)) == {("a-1", 0, "replayed", "node/dlq-reaper")}
-        entry = await MemoryCoord(system.store).letters.get("a-1")
+        entry = await MemoryStore(system.store).letters.get("a-1")
         assert (entry.state, entry.by) == ("replayed", "node/dlq-reaper")
 
 
@@ -335,7 +335,7 @@ async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, genera
     between replay and mark, and the replay has ended."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         done = TaskResult(task_id="a-1", name="t", state=state, generation=generation, finished=NOW)
-        await MemoryCoord(system.store).record(done)
+        await MemoryStore(system.store).record(done)
         await given_up(system)
         await system.dead_letters.wait_for(task_id="a-1")
         await all_done(system)
@@ -345,7 +345,7 @@ async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, genera
 async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=3))) as system:
         done = TaskResult(task_id="a-1", name="t", state="succeeded", generation=0, finished=NOW)
-        await MemoryCoord(system.store).record(done)
+        await MemoryStore(system.store).record(done)
         await given_up(system, generation=1)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
         assert on_the_ladder(system) == 1
@@ -353,16 +353,16 @@ async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
 async def test_a_replay_does_not_need_the_store(monkeypatch, how):
-    monkeypatch.setattr(dlq_reaper, "COORD_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 0.05)
 
     class Letters(Hanging):
-        def __init__(self, coord):
-            super().__init__(coord, *(("result",) if how == "hangs" else ()))
+        def __init__(self, store):
+            super().__init__(store, *(("result",) if how == "hangs" else ()))
 
-        letters = property(lambda self: Hanging(self._coord.letters, *(("get", "mark") if how == "hangs" else ())))
+        letters = property(lambda self: Hanging(self._store.letters, *(("get", "mark") if how == "hangs" else ())))
 
     async with reaper_alone(
-        skip_delays=False, wrap_coord=Letters, **policy(failed=DlqPolicy(replay_after_s=60))
+        skip_delays=False, wrap_store=Letters, **policy(failed=DlqPolicy(replay_after_s=60))
     ) as system:
         system.store.away = how == "away"
         await given_up(system)
@@ -396,16 +396,16 @@ async def broker_gave_up(system, task_id):
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
 async def test_without_the_store_letters_are_stored_and_their_results_recorded_later(monkeypatch, how):
-    monkeypatch.setattr(dlq_reaper, "COORD_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 0.05)
     hanging = []
 
-    def wrap(coord):
-        hanging.append(Hanging(coord, "record"))
+    def wrap(store):
+        hanging.append(Hanging(store, "record"))
         hanging[0].hangs = how == "hangs"
         return hanging[0]
 
     count = dlq_reaper.PREFETCH + 1
-    async with reaper_alone(wrap_coord=wrap) as system:
+    async with reaper_alone(wrap_store=wrap) as system:
         system.store.away = how == "away"
         for n in range(count):
             await broker_gave_up(system, f"lost-{n}")
@@ -426,7 +426,7 @@ async def test_without_the_store_letters_are_stored_and_their_results_recorded_l
 
 
 async def test_a_silent_store_delays_the_reaper_once_and_not_for_each_letter():
-    async with reaper_alone(wrap_coord=lambda coord: Hanging(coord, "record")) as system:
+    async with reaper_alone(wrap_store=lambda store: Hanging(store, "record")) as system:
         for n in range(20):
             await broker_gave_up(system, f"lost-{n}")
         await eventually(lambda: system.ready("dlq.parked") == 20, "all are parked", timeout=10)
@@ -457,7 +457,7 @@ async def test_a_letter_that_the_stream_refuses_has_one_result(monkeypatch):
 async def test_a_result_is_announced_only_after_it_is_recorded():
     async with reaper_alone() as system:
         done = TaskResult(task_id="lost-1", name="t", state="succeeded", finished=NOW)
-        await MemoryCoord(system.store).record(done)
+        await MemoryStore(system.store).record(done)
         system.store.away = True
         for n in (1, 2):
             await broker_gave_up(system, f"lost-{n}")
@@ -486,7 +486,7 @@ async def test_the_submitter_gets_its_reply_when_the_result_is_recorded():
 async def test_a_silent_store_does_not_delay_replays():
     hangs = ("record", "result")
     async with reaper_alone(
-        wrap_coord=lambda coord: Hanging(coord, *hangs), **policy(failed=DlqPolicy(replay_after_s=60))
+        wrap_store=lambda store: Hanging(store, *hangs), **policy(failed=DlqPolicy(replay_after_s=60))
     ) as system:
         for n in range(20):
             await broker_gave_up(system, f"lost-{n}")
@@ -495,17 +495,17 @@ async def test_a_silent_store_does_not_delay_replays():
 
 async def test_pending_results_are_recorded_together(monkeypatch):
     """One by one, each would wait for a write to the store's disk."""
-    monkeypatch.setattr(dlq_reaper, "COORD_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 0.5)
     monkeypatch.setattr(dlq_reaper, "LATER_S", 0.05)
     hanging = []
 
-    def wrap(coord):
-        hanging.append(Hanging(coord, "record"))
+    def wrap(store):
+        hanging.append(Hanging(store, "record"))
         hanging[0].hangs = False
         return hanging[0]
 
     count = 2 * dlq_reaper.RESULTS_PREFETCH
-    async with reaper_alone(wrap_coord=wrap) as system:
+    async with reaper_alone(wrap_store=wrap) as system:
         system.store.away = True
         for n in range(count):
             result = TaskResult(task_id=f"a-{n}", name="t", state="succeeded", finished=NOW)

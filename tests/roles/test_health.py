@@ -30,9 +30,9 @@ async def test_readiness_follows_the_state_of_the_store(monkeypatch):
     monkeypatch.setattr("fogactors.roles.health.STORE_EVERY_S", 0.01)
     health = Health()
     async with any_fog(roles=()) as system:
-        from fogactors.store import MemoryCoord
+        from fogactors.store import MemoryStore
 
-        await system.actors.start(store_watch(MemoryCoord(system.store), health))
+        await system.actors.start(store_watch(MemoryStore(system.store), health))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")
         system.store.away = True
         await eventually(lambda: "cannot be reached" in facts(health)["redis"], "it is away")

@@ -9,7 +9,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.errors import CoordUnavailable
+from fogactors.errors import StoreUnavailable
 from fogactors.roles import HeartbeatConfig
 from fogactors.roles.heartbeat import ClockSkewed, HeartbeatLost, LoopBlocked
 from fogactors.tasks.registry import Registry
@@ -38,16 +38,16 @@ async def hold(seconds: float) -> None:
 class Watched:
     """A store that records the heartbeats as they are written."""
 
-    def __init__(self, coord, fail=()):
-        self._coord = coord
+    def __init__(self, store, fail=()):
+        self._store = store
         self.beats = []
         self.fail = list(fail)
 
     def __getattr__(self, name):
-        return getattr(self._coord, name)
+        return getattr(self._store, name)
 
     def beat_writer(self):
-        writer, watched = self._coord.beat_writer(), self
+        writer, watched = self._store.beat_writer(), self
 
         class Writer:
             def write(self, beat, ttl_s):
@@ -75,13 +75,13 @@ class fog:  # noqa: N801
     def __init__(self, roles=("heartbeat", "tier-executor"), broker_node=lambda: "", fail=(), **config):
         self.watched = None
 
-        def wrap(coord):
-            self.watched = Watched(coord, fail)
+        def wrap(store):
+            self.watched = Watched(store, fail)
             return self.watched
 
         times = {"interval_s": 0.05, "ttl_s": 1.0, "loop_blocked_s": 30, "loop_dead_s": 60} | config
         self.context = any_fog(
-            registry=registry, roles=roles, wrap_coord=wrap, heartbeat=HeartbeatConfig(**times), broker_node=broker_node
+            registry=registry, roles=roles, wrap_store=wrap, heartbeat=HeartbeatConfig(**times), broker_node=broker_node
         )
 
     async def __aenter__(self):
@@ -251,13 +251,13 @@ async def test_a_wrong_clock_and_its_correction_are_reported_once_each():
 
 
 async def test_a_failed_heartbeat_is_repeated_before_the_next_interval():
-    async with fog(fail=[CoordUnavailable("restarting")], interval_s=60, ttl_s=180) as (_, watched):
+    async with fog(fail=[StoreUnavailable("restarting")], interval_s=60, ttl_s=180) as (_, watched):
         await eventually(lambda: watched.beats, "a beat", timeout=10)
 
 
 async def test_several_failed_heartbeats_are_reported_as_one_loss():
     async with fog(roles=("heartbeat",)) as (system, watched):
-        watched.fail = [CoordUnavailable(f"{n}") for n in range(4)]
+        watched.fail = [StoreUnavailable(f"{n}") for n in range(4)]
         await system.recorder.wait_for(HeartbeatLost, away=False)
         assert [event.away for event in system.recorder.of(HeartbeatLost)] == [True, False]
 

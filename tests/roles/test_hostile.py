@@ -19,8 +19,8 @@ from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
 from fogactors.messages import Control, DeadLetter, DeadLetterFate, NodeMetrics, Task, TaskResult
 from fogactors.roles.metrics.reports import MetricsConfig
-from fogactors.store import Coord, MemoryCoord
-from fogactors.store.client import RedisCoord
+from fogactors.store import MemoryStore, Store
+from fogactors.store.client import RedisStore
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE
 from fogactors.testing.kit import Fog, fog
@@ -91,7 +91,7 @@ async def flood(bus: Bus, queue: str, count: int) -> list[tuple[str | None, byte
     return sent
 
 
-async def survives(system: Fog, bus: Bus, coord: Coord, queue: str, count: int) -> None:
+async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) -> None:
     """Check that every message of a flood has left a result or a letter, and that no actor has restarted."""
     letters, deadline_s = Letters(), DEADLINE_S + EACH_S * count
     async with anyio.create_task_group() as tasks:
@@ -101,7 +101,7 @@ async def survives(system: Fog, bus: Bus, coord: Coord, queue: str, count: int) 
         async def is_done(id_: str | None, body: bytes) -> bool:
             if body in letters.bodies or id_ in letters.ids:
                 return True
-            return id_ is not None and await coord.result(id_) is not None
+            return id_ is not None and await store.result(id_) is not None
 
         if queue in KEPT:
             with anyio.move_on_after(deadline_s):
@@ -119,7 +119,7 @@ async def survives(system: Fog, bus: Bus, coord: Coord, queue: str, count: int) 
         if queue.startswith(PARKED):
             good = msgspec.json.encode({"schema": "dead_letter/1", "id": "good", **hostile.FIELDS[DeadLetter]})
             await bus.publish(PARKED, "", Message(good, type=DEAD_LETTER_TYPE))
-            await until(lambda: in_index(coord, "good"), "the index goes on", deadline_s)
+            await until(lambda: in_index(store, "good"), "the index goes on", deadline_s)
         tasks.cancel_scope.cancel()
     assert [each for each in system.recorder.of(ActorExited) if each.exit.is_failure] == []
 
@@ -128,8 +128,8 @@ async def drained(bus: Bus, queue: str) -> bool:
     return (await bus.inspect(queue)).ready == 0
 
 
-async def in_index(coord: Coord, id_: str) -> bool:
-    return await coord.letters.get(id_) is not None
+async def in_index(store: Store, id_: str) -> bool:
+    return await store.letters.get(id_) is not None
 
 
 def _id_in(kind: type[Struct], message: Message) -> str | None:
@@ -142,28 +142,28 @@ def _id_in(kind: type[Struct], message: Message) -> str | None:
 
 
 @asynccontextmanager
-async def in_memory(port: int) -> AsyncIterator[tuple[Fog, Bus, Coord]]:
+async def in_memory(port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
     async with system(port) as fog_:
-        yield fog_, fog_.bus, MemoryCoord(fog_.store)
+        yield fog_, fog_.bus, MemoryStore(fog_.store)
 
 
 @asynccontextmanager
-async def on_services(services: Services, port: int) -> AsyncIterator[tuple[Fog, Bus, Coord]]:
+async def on_services(services: Services, port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
     """The same roles, on a real broker and a real store."""
-    coord = RedisCoord(services.redis_url)
+    store = RedisStore(services.redis_url)
     bus = AmqpBus(services.amqp_url, name="test")
     await bus.open()
     try:
         async with system(
             port,
             wrap_bus=lambda name, _: AmqpBus(services.amqp_url, name=name),
-            wrap_coord=lambda _: coord,
+            wrap_store=lambda _: store,
         ) as fog_:
-            yield fog_, bus, coord
+            yield fog_, bus, store
     finally:
         with anyio.CancelScope(shield=True):
             await bus.close()
-            await coord.close()
+            await store.close()
 
 
 def system(port: int, **options):
@@ -178,20 +178,20 @@ def system(port: int, **options):
 
 @pytest.mark.parametrize("queue", QUEUES)
 async def test_no_message_stops_a_role(queue: str):
-    async with in_memory(free_port()) as (system, bus, coord):
-        await survives(system, bus, coord, queue, 200)
+    async with in_memory(free_port()) as (system, bus, store):
+        await survives(system, bus, store, queue, 200)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", QUEUES)
 async def test_a_hundred_thousand_messages_stop_no_role(queue: str):
-    async with in_memory(free_port()) as (system, bus, coord):
-        await survives(system, bus, coord, queue, int(os.environ.get("FOG_HOSTILE", "100000")))
+    async with in_memory(free_port()) as (system, bus, store):
+        await survives(system, bus, store, queue, int(os.environ.get("FOG_HOSTILE", "100000")))
 
 
 @pytest.mark.slow
 @pytest.mark.services
 @pytest.mark.parametrize("queue", QUEUES)
 async def test_ten_thousand_messages_on_a_real_broker_stop_no_role(queue: str, services):
-    async with on_services(services, free_port()) as (system, bus, coord):
-        await survives(system, bus, coord, queue, int(os.environ.get("FOG_HOSTILE", "10000")))
+    async with on_services(services, free_port()) as (system, bus, store):
+        await survives(system, bus, store, queue, int(os.environ.get("FOG_HOSTILE", "10000")))

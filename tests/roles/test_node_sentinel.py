@@ -104,14 +104,14 @@ async def test_a_node_with_a_lost_volume_is_forgotten_and_joins_again(tmp_path):
                 here.says(peer, f"{B} {C}", f"{B} {C}")
             join = await recorder.wait_for(ClusterPlanned, action="Join")
             await recorder.wait_for(BrokerStarted)
-            assert await here.sentinel.coord.holder(blank_lease(A)) == join.peer  # other blank nodes need not wait
+            assert await here.sentinel.store.holder(blank_lease(A)) == join.peer  # other blank nodes need not wait
             for node in (A, B, C):
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
             await recorder.wait_for(ClusterSettled, missing=())
             # Without it, its queues would have no replica here.
             await eventually(lambda: any(f"grow {A} all" in call for call in here.calls), "its queues grow")
             await eventually(lambda: not list((tmp_path / "data").glob("fog-*")), "no mark is left")
-            assert await here.sentinel.coord.holder(blank_lease(A)) is None  # others must take it for one with data
+            assert await here.sentinel.store.holder(blank_lease(A)) is None  # others must take it for one with data
         assert f"rabbitmqctl -n {forget.peer} -q forget_cluster_node {A}" in here.calls
         assert f"-rabbit cluster_nodes {{['{B}','{A}'],disc}}" in (tmp_path / "arguments").read_text()
 
@@ -121,7 +121,7 @@ async def test_a_join_that_ends_in_a_cluster_of_its_own_is_repeated(tmp_path):
         here.registered = {"other"}
         here.says(B, B, B)
         here.says(A, A, A)
-        await here.sentinel.coord.acquire(blank_lease(C), B, 60)  # it joins the same node
+        await here.sentinel.store.acquire(blank_lease(C), B, 60)  # it joins the same node
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Join")
             await recorder.wait_for(BrokerStarted, start=2, timeout=10)
@@ -138,7 +138,7 @@ async def test_the_rest_of_an_interrupted_join_does_not_block_a_new_cluster(tmp_
         for mark in ("joining", "growing"):
             here.sentinel.data.mark(mark)
         for peer in (B, C):
-            await here.sentinel.coord.acquire(blank_lease(peer), peer, 60)
+            await here.sentinel.store.acquire(blank_lease(peer), peer, 60)
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Bootstrap")
@@ -152,7 +152,7 @@ async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
     """The other nodes are blank, as they are after a majority has lost its volumes."""
     async with stage(tmp_path, A, B, C, forgotten_s=0.001) as here:
         for peer in (B, C):
-            await here.sentinel.coord.acquire(blank_lease(peer), peer, 60)
+            await here.sentinel.store.acquire(blank_lease(peer), peer, 60)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Bootstrap")
             await recorder.wait_for(ClusterPlanned, why="the node boots with the data that it has")
@@ -202,7 +202,7 @@ async def test_a_wrong_erlang_cookie_is_reported(tmp_path):
 async def test_a_waiting_blank_node_announces_that_it_is_blank(tmp_path):
     async with stage(tmp_path, A, B) as here, running(here) as recorder:
         await recorder.wait_for(ClusterPlanned, action="Wait")
-        assert await here.sentinel.coord.holder(blank_lease(A)) == A
+        assert await here.sentinel.store.holder(blank_lease(A)) == A
 
 
 async def test_no_branch_of_the_sentinel_escalates(tmp_path):

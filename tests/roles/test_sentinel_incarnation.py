@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from fogactors.errors import CoordRefused, CoordUnavailable
+from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.roles.sentinel.state import (
     BrokerStarted,
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 
 
 async def known(here: Stage) -> frozenset[str]:
-    return await here.sentinel.coord.members(incarnation_key(A))
+    return await here.sentinel.store.members(incarnation_key(A))
 
 
 async def until_known(here: Stage, *numbers: int) -> None:
@@ -33,7 +33,7 @@ async def test_a_new_cluster_gives_its_node_a_new_incarnation(tmp_path):
     async with stage(tmp_path, A, watch_s=0.1) as here:
         here.says(A, A, A)
         late = 4_102_444_800_000  # of a host whose clock was wrong: ours must be later all the same
-        await here.sentinel.coord.join(incarnation_key(A), str(late))
+        await here.sentinel.store.join(incarnation_key(A), str(late))
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             await until_known(here, late + 1)
@@ -46,7 +46,7 @@ async def test_a_join_becomes_the_latest_incarnation_once_the_node_is_a_member(t
         here.registered = {"other", "third"}
         for peer in (B, C):
             here.says(peer, f"{B} {C}", f"{B} {C}")
-        await here.sentinel.coord.join(incarnation_key(A), "5")
+        await here.sentinel.store.join(incarnation_key(A), "5")
         async with running(here) as recorder:
             await recorder.wait_for(BrokerStarted)
             mine = here.sentinel.data.incarnation()
@@ -62,14 +62,14 @@ async def test_a_redis_that_refuses_the_incarnation_key_does_not_block_a_new_clu
     """Brokers are updated before Redis, which then still has the access rules of the earlier version."""
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
-        refused = here.sentinel.coord.members
+        refused = here.sentinel.store.members
 
         async def members(group: str) -> frozenset[str]:
             if group == incarnation_key(A):
-                raise CoordRefused("no permission")
+                raise StoreRejected("no permission")
             return await refused(group)
 
-        here.sentinel.coord.members = members
+        here.sentinel.store.members = members
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
         assert here.sentinel.data.incarnation() > 0
@@ -83,14 +83,14 @@ async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
         here.registered = {"other", "third"}
         for peer in (B, C):
             here.says(peer, f"{A} {B} {C}", f"{B} {C}")
-        await here.sentinel.coord.join(incarnation_key(A), "5")
+        await here.sentinel.store.join(incarnation_key(A), "5")
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterRefused)
             assert f"older than what {A} ran with last" in refused.why
             assert here.sentinel.why == refused.why  # what a probe is told
             assert not any("rabbitmq-server" in call for call in here.calls)
             assert (here.data / "kept").exists()
-            await here.sentinel.coord.leave(incarnation_key(A), "5")  # people know better
+            await here.sentinel.store.leave(incarnation_key(A), "5")  # people know better
             await recorder.wait_for(BrokerStarted)
 
 
@@ -103,26 +103,26 @@ async def test_data_without_an_incarnation_gets_one_when_the_node_settles(tmp_pa
             await recorder.wait_for(ClusterSettled)
             await eventually(lambda: here.sentinel.data.incarnation() > 0, "it has an incarnation")
             await until_known(here, here.sentinel.data.incarnation())
-            await here.sentinel.coord.leave(incarnation_key(A), str(here.sentinel.data.incarnation()))
+            await here.sentinel.store.leave(incarnation_key(A), str(here.sentinel.data.incarnation()))
             await until_known(here, here.sentinel.data.incarnation())  # a Redis that lost it is told again
 
 
-@pytest.mark.parametrize("fault", [CoordUnavailable("away"), CoordRefused("another password")])
+@pytest.mark.parametrize("fault", [StoreUnavailable("away"), StoreRejected("another password")])
 async def test_an_unavailable_redis_does_not_keep_a_node_with_data_from_starting(tmp_path, fault):
     async with stage(tmp_path, A, watch_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         here.sentinel.data.begin(4)
         here.says(A, A, A)
-        await here.sentinel.coord.join(incarnation_key(A), "5")
-        silent = here.sentinel.coord.members
+        await here.sentinel.store.join(incarnation_key(A), "5")
+        silent = here.sentinel.store.members
 
         async def members(group: str) -> frozenset[str]:
             if fault is not None and group == incarnation_key(A):
                 raise fault
             return await silent(group)
 
-        here.sentinel.coord.members = members
+        here.sentinel.store.members = members
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             assert here.sentinel.data.incarnation() == 4

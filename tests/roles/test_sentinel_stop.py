@@ -21,7 +21,7 @@ pytestmark = pytest.mark.asyncio
 async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_path):
     async with stage(tmp_path, A) as here:
         here.says(A, A, A)
-        other = await here.sentinel.coord.acquire("fog:cluster:stopping", B, 60)
+        other = await here.sentinel.store.acquire("fog:cluster:stopping", B, 60)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
@@ -32,7 +32,7 @@ async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_pat
             ("drain", "done"),
             ("server stopped", "in order"),
         ]
-        await here.sentinel.coord.release(other)
+        await here.sentinel.store.release(other)
         assert not here.sentinel.server.running
 
 
@@ -40,7 +40,7 @@ async def test_a_stop_waits_while_redis_restarts(tmp_path):
     """A deploy of a whole stack restarts Redis at the same time, and three brokers must not stop at once."""
     async with stage(tmp_path, A, stop_wait_s=20.0) as here:
         here.says(A, A, A)
-        acquire = here.sentinel.coord.acquire
+        acquire = here.sentinel.store.acquire
 
         async def back_after_it_was_asked(name: str, *more: Any) -> Any:
             try:
@@ -48,7 +48,7 @@ async def test_a_stop_waits_while_redis_restarts(tmp_path):
             finally:
                 here.store.away = here.store.away and name != CLUSTER_STOPPING
 
-        here.sentinel.coord.acquire = back_after_it_was_asked
+        here.sentinel.store.acquire = back_after_it_was_asked
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)

@@ -109,7 +109,7 @@ async def test_a_node_without_a_majority_gives_up_the_master_lease(tmp_path, say
         here.registered = {"other", "third"}
         for node in (A, B, C):
             here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
-        master = here.sentinel.coord.holder
+        master = here.sentinel.store.holder
 
         async def held_by(node: str | None) -> None:
             with anyio.fail_after(10):
@@ -140,7 +140,7 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
             here.store.expire_now("leases")
             here.store.away = False
             await recorder.wait_for(StoreAway, away=False, timeout=8)
-            assert await here.sentinel.coord.holder("rabbitmq:cluster:master") == A
+            assert await here.sentinel.store.holder("rabbitmq:cluster:master") == A
 
 
 async def test_pauses_between_looks_grow_with_the_duration_of_a_status_call(tmp_path):

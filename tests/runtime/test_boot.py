@@ -64,7 +64,7 @@ def test_one_line_for_each_reason_and_a_bug_says_that_it_is_one(capsys):
 @pytest.mark.asyncio
 async def test_a_stop_while_it_waits_for_the_broker_is_heard():
     bus = replace(Settings().bus, url="amqp://nobody:x@127.0.0.1:1/x", boot_wait_s=60.0)
-    settings = replace(Settings(), bus=bus, coord=replace(Settings().coord, url="redis://127.0.0.1:1/0"))
+    settings = replace(Settings(), bus=bus, store=replace(Settings().store, url="redis://127.0.0.1:1/0"))
     stop = anyio.Event()
     with anyio.fail_after(10):
         async with anyio.create_task_group() as tasks:

@@ -58,7 +58,7 @@ async def test_it_submits_to_a_worker_where_two_variables_name_a_broker_and_a_st
     fog: Fog, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setenv("FOGACTORS_BUS__URL", fog.services.amqp_url)
-    monkeypatch.setenv("FOGACTORS_COORD__URL", fog.services.redis_url)
+    monkeypatch.setenv("FOGACTORS_STORE__URL", fog.services.redis_url)
     monkeypatch.setenv("SHOP_DATABASE", str(fog.folder / "shop.db"))
     worker = fog.start("worker", "shop:shop")
     await worker.line(" is up ")

@@ -187,7 +187,7 @@ async def test_a_run_without_a_result_does_not_block_its_schedule_for_ever():
 async def test_a_run_is_not_presumed_lost_for_the_time_that_its_queue_is_paused(queue, runs):
     async with Shop().testing(roles=("dlq-reaper",)) as fog:
         for paused, hours in ((True, 3), (False, 1)):
-            await set_paused(fog.scheduler.coord, CommandClient(fog.bus), [queue], paused=paused)
+            await set_paused(fog.scheduler.store, CommandClient(fog.bus), [queue], paused=paused)
             await live(fog, hours * HOUR_S, fog.scheduler)
         assert len(submitted(fog)) == runs
 
@@ -225,10 +225,10 @@ async def test_a_crash_at_any_call_neither_loses_nor_repeats_a_run(when):
     for number in count(1):
         shop, process = Shop(holds=True), Mortal(crash_at(number, when), lambda: None)
         async with shop.testing() as fog:
-            coord, bus = process.coord(fog.scheduler.coord), process.bus("", fog.bus)
-            client, submitter = ScheduleClient(coord, fog.now), Submitter(bus, coord, fog.tiers, now=fog.now)
+            store, bus = process.store(fog.scheduler.store), process.bus("", fog.bus)
+            client, submitter = ScheduleClient(store, fog.now), Submitter(bus, store, fog.tiers, now=fog.now)
             fog.advance(1800)
-            await dataclasses.replace(fog.scheduler, coord=coord, client=client, submitter=submitter).tick()
+            await dataclasses.replace(fog.scheduler, store=store, client=client, submitter=submitter).tick()
             await live(fog, 20, fog.scheduler)
             await eventually(lambda shop=shop: bool(shop.ran) and not fog.ready("tasks.normal"), "all copies")
             shop.release.set()

@@ -174,7 +174,8 @@ async def test_a_task_with_an_invalid_traceparent_runs_outside_of_any_trace():
 
 
 def test_only_the_otel_module_needs_opentelemetry():
-    program = "import sys; sys.modules['opentelemetry'] = None; from fogactors import *; print('ok'); import fogactors.contrib.otel"
+    program = "import sys; sys.modules['opentelemetry'] = None; from fogactors import *; print('ok')"
+    program += "; import fogactors.contrib.otel"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "ok\n"
     assert done.stderr.endswith("install the extra [otel]\n")

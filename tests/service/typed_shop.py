@@ -1,4 +1,4 @@
-"""All of `Service`, as an application uses it. tests/service/test_types.py has type checkers read it: they must refuse the
+"""All of `Service`, as an application uses it. test_types.py has type checkers read it: they must refuse the
 lines marked `# refused`, and no other."""
 
 from collections.abc import AsyncIterator, Iterator

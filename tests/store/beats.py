@@ -1,19 +1,19 @@
 """Write one heartbeat, as the heartbeat thread does."""
 
 from fogactors.messages import Beat
-from fogactors.store import Coord
+from fogactors.store import Store
 
 
-def write_beat(coord: Coord, beat: Beat, ttl_s: float) -> None:
-    writer = coord.beat_writer()
+def write_beat(store: Store, beat: Beat, ttl_s: float) -> None:
+    writer = store.beat_writer()
     try:
         writer.write(beat, ttl_s)
     finally:
         writer.close()
 
 
-def write_broker_beat(coord: Coord, node: str, ttl_s: float) -> None:
-    writer = coord.beat_writer()
+def write_broker_beat(store: Store, node: str, ttl_s: float) -> None:
+    writer = store.beat_writer()
     try:
         writer.broker_beat(node, ttl_s)
     finally:

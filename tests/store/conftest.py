@@ -1,4 +1,4 @@
-"""Run each contract test with every implementation of `Coord` in `HARNESSES`."""
+"""Run each contract test with every implementation of `Store` in `HARNESSES`."""
 
 import os
 from collections.abc import AsyncIterator, Iterator
@@ -16,10 +16,10 @@ from anyio.from_thread import start_blocking_portal
 from fogactors.bus.embedded.server import serve
 from fogactors.messaging.embedded import embedded_broker
 from fogactors.messaging.session import Session
-from fogactors.messaging.store_client import ServedCoord
+from fogactors.messaging.store_client import ServedStore
 from fogactors.messaging.store_server import serving_store
-from fogactors.store import Coord, MemoryCoord, MemoryStore
-from fogactors.store.client import RedisCoord
+from fogactors.store import Keyspace, MemoryStore, Store
+from fogactors.store.client import RedisStore
 from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
 from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail
 from tests.store.walled import AclRedis
@@ -30,10 +30,10 @@ class MemoryHarness:
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.store = MemoryStore(lambda: self.now)
+        self.store = Keyspace(lambda: self.now)
 
-    def client(self) -> Coord:
-        return MemoryCoord(self.store)
+    def client(self) -> Store:
+        return MemoryStore(self.store)
 
     async def advance(self, seconds: float) -> None:
         """Let the store's time pass; on Redis, by waiting."""
@@ -70,10 +70,10 @@ class RedisHarness:
         with redis.Redis.from_url(self.url) as client:
             client.flushdb()
 
-    def client(self) -> Coord:
+    def client(self) -> Store:
         url = urlsplit(self.url)
         netloc = f"{self._user.name}:{self._user.password}@{url.netloc.rpartition('@')[2]}"
-        return RedisCoord(url._replace(netloc=netloc).geturl())
+        return RedisStore(url._replace(netloc=netloc).geturl())
 
     async def advance(self, seconds: float) -> None:
         await anyio.sleep(seconds)
@@ -101,8 +101,8 @@ class ServedHarness(MemoryHarness):
         ):
             yield f"amqp://user:secret@{host}:{port}"
 
-    def client(self) -> Coord:
-        return ServedCoord(self._url)
+    def client(self) -> Store:
+        return ServedStore(self._url)
 
     async def wipe(self) -> None:
         await anyio.to_thread.run_sync(self._portal.call, super().wipe)
@@ -123,14 +123,14 @@ def harness(request):
 
 
 @pytest_asyncio.fixture
-async def coord(harness) -> AsyncIterator[Coord]:
+async def store(harness) -> AsyncIterator[Store]:
     client = harness.client()
     yield client
     await client.close()
 
 
 @pytest_asyncio.fixture
-async def other(harness) -> AsyncIterator[Coord]:
+async def other(harness) -> AsyncIterator[Store]:
     """Another client of the same store."""
     client = harness.client()
     yield client

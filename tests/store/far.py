@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import anyio
 
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from tests.services import RedisServer
 from tests.support.proxy import TcpProxy
 
@@ -28,24 +28,24 @@ async def quiet() -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def client(url: str) -> AsyncIterator[RedisCoord]:
+async def client(url: str) -> AsyncIterator[RedisStore]:
     async with quiet():
-        coord = RedisCoord(url)
+        store = RedisStore(url)
         try:
-            yield coord
+            yield store
         finally:
-            await coord.close()
+            await store.close()
 
 
 @asynccontextmanager
-async def far(server: RedisServer) -> AsyncIterator[tuple[RedisCoord, TcpProxy]]:
+async def far(server: RedisServer) -> AsyncIterator[tuple[RedisStore, TcpProxy]]:
     """Yield a connected client, and the proxy to its server."""
     async with (
         TcpProxy.to("127.0.0.1", server.port) as proxy,
-        client(server.url.replace(str(server.port), str(proxy.port))) as coord,
+        client(server.url.replace(str(server.port), str(proxy.port))) as store,
     ):
-        await coord.open()
-        yield coord, proxy
+        await store.open()
+        yield store, proxy
         proxy.resume()
 
 

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from fogactors.errors import CoordUnavailable, LeaseLost
+from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.messages import Beat, ErrorInfo, TaskResult
-from fogactors.store import Coord, done_channel
+from fogactors.store import Store, done_channel
 from tests.store.beats import write_beat
 
 pytestmark = pytest.mark.asyncio
@@ -34,24 +34,24 @@ async def take(notices, count: int) -> list[str]:
         return [await anext(notices) for _ in range(count)]
 
 
-async def test_is_a_coord(coord):
-    assert isinstance(coord, Coord)
-    await coord.open(timeout=5)
-    await coord.close()
-    await coord.close()
+async def test_is_a_store(store):
+    assert isinstance(store, Store)
+    await store.open(timeout=5)
+    await store.close()
+    await store.close()
 
 
-async def test_the_clock_follows_the_store(coord, other):
-    await coord.read_clock()
-    assert coord.clock.is_shared
+async def test_the_clock_follows_the_store(store, other):
+    await store.read_clock()
+    assert store.clock.is_shared
     assert other.clock.is_shared  # one client of a process has asked for all
-    assert abs(coord.clock.now() - datetime.now(UTC)) < timedelta(seconds=1)
+    assert abs(store.clock.now() - datetime.now(UTC)) < timedelta(seconds=1)
 
 
-async def test_closed_client_is_unavailable_and_others_are_not(coord, other):
-    await coord.close()
-    with pytest.raises(CoordUnavailable):
-        await coord.result("me-1")
+async def test_closed_client_is_unavailable_and_others_are_not(store, other):
+    await store.close()
+    with pytest.raises(StoreUnavailable):
+        await store.result("me-1")
     assert await other.result("me-1") is None
 
 
@@ -65,126 +65,126 @@ async def test_closed_client_is_unavailable_and_others_are_not(coord, other):
         result(state="failed", error=ErrorInfo(type="ValueError", message="no", traceback="...")),
     ],
 )
-async def test_a_result_is_returned_unchanged(coord, other, given):
-    assert await coord.record(given) == "recorded"
+async def test_a_result_is_returned_unchanged(store, other, given):
+    assert await store.record(given) == "recorded"
     assert await other.result("me-1") == given
 
 
-async def test_unknown_result_is_none(coord):
-    assert await coord.result("me-404") is None
+async def test_unknown_result_is_none(store):
+    assert await store.result("me-404") is None
 
 
-async def test_a_result_is_recorded_although_its_bytes_look_like_nan(coord):
+async def test_a_result_is_recorded_although_its_bytes_look_like_nan(store):
     # In MessagePack this number has the first bytes of a NaN. So does the time of about one result in a million.
     at = datetime(2030, 1, 1, tzinfo=UTC)
     ended = TaskResult(task_id="a-1", name="a", state="succeeded", value=Raw(b"null"), attempts=0xCB7FF8, finished=at)
-    assert await coord.record(ended) == "recorded"
+    assert await store.record(ended) == "recorded"
 
 
-async def test_first_result_stays(coord, other):
-    await coord.record(result(worker="first"))
+async def test_first_result_stays(store, other):
+    await store.record(result(worker="first"))
     assert await other.record(result(worker="second", state="worker_lost")) == "duplicate"
-    assert await coord.record(result(worker="first", attempts=2)) == "duplicate"
+    assert await store.record(result(worker="first", attempts=2)) == "duplicate"
     assert (await other.result("me-1")).worker == "first"
 
 
-async def test_a_repeated_record_is_no_duplicate(coord):
-    assert [await coord.record(result()) for _ in range(3)] == ["recorded"] * 3
+async def test_a_repeated_record_is_no_duplicate(store):
+    assert [await store.record(result()) for _ in range(3)] == ["recorded"] * 3
 
 
 @pytest.mark.parametrize(
     ("known", "new", "outcome", "kept"),
     [(0, 1, "recorded", 1), (1, 1, "duplicate", 1), (2, 1, "duplicate", 2), (9, 10, "recorded", 10)],
 )
-async def test_only_a_newer_generation_replaces(coord, known, new, outcome, kept):
-    await coord.record(result(generation=known))
-    assert await coord.record(result(generation=new, worker="second")) == outcome
-    assert (await coord.result("me-1")).generation == kept
+async def test_only_a_newer_generation_replaces(store, known, new, outcome, kept):
+    await store.record(result(generation=known))
+    assert await store.record(result(generation=new, worker="second")) == outcome
+    assert (await store.result("me-1")).generation == kept
 
 
-async def test_concurrent_records_are_one(coord, other):
+async def test_concurrent_records_are_one(store, other):
     outcomes: list[str] = []
 
-    async def record(client: Coord, worker: str) -> None:
+    async def record(client: Store, worker: str) -> None:
         outcomes.append(await client.record(result(worker=worker)))
 
     async with anyio.create_task_group() as group:
         for n in range(10):
-            group.start_soon(record, (coord, other)[n % 2], f"w{n}")
+            group.start_soon(record, (store, other)[n % 2], f"w{n}")
     assert sorted(outcomes) == ["duplicate"] * 9 + ["recorded"]
 
 
-async def test_an_expired_result_can_be_recorded_again(coord, harness):
-    await coord.record(result("me-1"), ttl_s=1)
-    await coord.record(result("me-2"), ttl_s=60)
+async def test_an_expired_result_can_be_recorded_again(store, harness):
+    await store.record(result("me-1"), ttl_s=1)
+    await store.record(result("me-2"), ttl_s=60)
     await harness.advance(1.1)
-    assert await coord.result("me-1") is None
-    assert await coord.result("me-2") is not None
-    assert await coord.record(result("me-1")) == "recorded"
+    assert await store.result("me-1") is None
+    assert await store.result("me-2") is not None
+    assert await store.record(result("me-1")) == "recorded"
 
 
-async def test_a_duplicate_does_not_extend_the_expiry_time(coord, harness):
-    await coord.record(result(), ttl_s=1)
-    await coord.record(result(), ttl_s=60)
+async def test_a_duplicate_does_not_extend_the_expiry_time(store, harness):
+    await store.record(result(), ttl_s=1)
+    await store.record(result(), ttl_s=60)
     await harness.advance(1.1)
-    assert await coord.result("me-1") is None
+    assert await store.result("me-1") is None
 
 
-async def test_what_is_read_is_a_copy(coord):
+async def test_what_is_read_is_a_copy(store):
     given = result()
-    await coord.record(given)
+    await store.record(given)
     given.state = "failed"
-    (await coord.result("me-1")).state = "expired"
-    assert (await coord.result("me-1")).state == "succeeded"
+    (await store.result("me-1")).state = "expired"
+    assert (await store.result("me-1")).state == "succeeded"
 
 
 # -- notices
 
 
-async def test_record_notifies_its_submitter_once(coord, other):
+async def test_record_notifies_its_submitter_once(store, other):
     async with other.listen(done_channel("me-1")) as notices:
-        await coord.record(result("me-1"))
-        await coord.record(result("me-1"))  # a duplicate is no news
-        await coord.record(result("you-1"))  # another submitter
-        await coord.record(result("me-2"))
+        await store.record(result("me-1"))
+        await store.record(result("me-1"))  # a duplicate is no news
+        await store.record(result("you-1"))  # another submitter
+        await store.record(result("me-2"))
         assert await take(notices, 2) == ["me-1", "me-2"]
 
 
-async def test_new_results_are_written_together_and_the_others_are_named(coord, other):
-    await coord.record(result("me-2", worker="first"))
+async def test_new_results_are_written_together_and_the_others_are_named(store, other):
+    await store.record(result("me-2", worker="first"))
     async with other.listen(done_channel("me-1")) as notices:
-        assert await coord.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
+        assert await store.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
         assert {"me-1", "me-3"} <= set((await anext(notices)).split())
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
 
 
-async def test_a_subscription_is_active_on_entering_and_repeats_nothing(coord, other):
-    await coord.notify("c", "before")
+async def test_a_subscription_is_active_on_entering_and_repeats_nothing(store, other):
+    await store.notify("c", "before")
     async with other.listen("c") as notices:
-        await coord.notify("c", "after")
+        await store.notify("c", "after")
         assert await take(notices, 1) == ["after"]
 
 
-async def test_a_notice_reaches_every_listener_of_its_channel(coord, other):
-    async with other.listen("a") as one, coord.listen("a") as two, coord.listen("b") as three:
-        await coord.notify("a", "1")
-        await coord.notify("b", "2")
+async def test_a_notice_reaches_every_listener_of_its_channel(store, other):
+    async with other.listen("a") as one, store.listen("a") as two, store.listen("b") as three:
+        await store.notify("a", "1")
+        await store.notify("b", "2")
         assert [await take(each, 1) for each in (one, two, three)] == [["1"], ["1"], ["2"]]
 
 
-async def test_notices_end_when_their_client_closes(coord, other):
+async def test_notices_end_when_their_client_closes(store, other):
     async with other.listen("a") as notices:
-        await coord.notify("a", "last")
+        await store.notify("a", "last")
         assert await take(notices, 1) == ["last"]
         await other.close()
         with anyio.fail_after(5):
             assert [each async for each in notices] == []
 
 
-async def test_leaving_the_subscription_ends_it(coord):
-    async with coord.listen("a") as notices:
+async def test_leaving_the_subscription_ends_it(store):
+    async with store.listen("a") as notices:
         pass
-    await coord.notify("a", "nobody hears it")
+    await store.notify("a", "nobody hears it")
     with anyio.fail_after(5):
         assert [each async for each in notices] == []
 
@@ -192,26 +192,26 @@ async def test_leaving_the_subscription_ends_it(coord):
 # -- leases
 
 
-async def test_one_holder_at_a_time(coord, other):
-    lease = await coord.acquire("master", "n1", 30)
+async def test_one_holder_at_a_time(store, other):
+    lease = await store.acquire("master", "n1", 30)
     assert (lease.name, lease.owner, lease.ttl_s) == ("master", "n1", 30)
     assert await other.acquire("master", "n2", 30) is None
     assert await other.acquire("another", "n2", 30) is not None
     assert await other.holder("master") == "n1"
-    assert await coord.holder("nothing") is None
+    assert await store.holder("nothing") is None
 
 
-async def test_acquiring_an_own_lease_extends_it_and_keeps_the_token(coord, harness):
-    first = await coord.acquire("master", "n1", 1)
-    again = await coord.acquire("master", "n1", 60)
+async def test_acquiring_an_own_lease_extends_it_and_keeps_the_token(store, harness):
+    first = await store.acquire("master", "n1", 1)
+    again = await store.acquire("master", "n1", 60)
     assert again.token == first.token
     await harness.advance(1.1)
-    assert await coord.holder("master") == "n1"
+    assert await store.holder("master") == "n1"
 
 
 @pytest.mark.parametrize("how", ["released", "run out"])
 @pytest.mark.parametrize("next_owner", ["n1", "n2"])
-async def test_token_grows_with_every_new_holder(coord, other, harness, how, next_owner):
+async def test_token_grows_with_every_new_holder(store, other, harness, how, next_owner):
     tokens = []
     for owner in ("n1", next_owner, "n3"):
         lease = await other.acquire("master", owner, 1)
@@ -220,71 +220,71 @@ async def test_token_grows_with_every_new_holder(coord, other, harness, how, nex
             await other.release(lease)
         else:
             await harness.advance(1.1)
-        assert await coord.holder("master") is None
+        assert await store.holder("master") is None
     assert tokens == sorted(set(tokens))
 
 
-async def test_renewed_lease_holds(coord, other, harness):
-    lease = await coord.acquire("master", "n1", 2)
+async def test_renewed_lease_holds(store, other, harness):
+    lease = await store.acquire("master", "n1", 2)
     for _ in range(2):
         await harness.advance(1.2)
-        await coord.renew(lease)
+        await store.renew(lease)
     assert await other.acquire("master", "n2", 2) is None
     await harness.advance(2.1)
     with pytest.raises(LeaseLost):
-        await coord.renew(lease)
-    assert await coord.holder("master") is None
+        await store.renew(lease)
+    assert await store.holder("master") is None
 
 
-async def test_an_old_lease_can_be_neither_renewed_nor_released(coord, other, harness):
-    old = await coord.acquire("master", "n1", 1)
+async def test_an_old_lease_can_be_neither_renewed_nor_released(store, other, harness):
+    old = await store.acquire("master", "n1", 1)
     await harness.advance(1.1)
     new = await other.acquire("master", "n1", 30)  # the same name, restarted: the token tells them apart
     with pytest.raises(LeaseLost):
-        await coord.renew(old)
-    await coord.release(old)
+        await store.renew(old)
+    await store.release(old)
     await other.renew(new)
     await other.release(new)
     await other.release(new)
-    assert await coord.holder("master") is None
+    assert await store.holder("master") is None
 
 
 # -- membership
 
 
-async def test_members_join_and_leave_a_group(coord, other):
-    assert await coord.members("g") == frozenset()
+async def test_members_join_and_leave_a_group(store, other):
+    assert await store.members("g") == frozenset()
     for member in ("a", "b", "a"):
-        await coord.join("g", member)
+        await store.join("g", member)
     await other.join("h", "c")
     assert await other.members("g") == {"a", "b"}
     await other.leave("g", "a")
     await other.leave("g", "nobody")
     await other.leave("no such group", "a")
-    assert await coord.members("g") == {"b"}
+    assert await store.members("g") == {"b"}
 
 
 # -- heartbeats
 
 
-async def test_beats_are_the_last_of_each_node_and_role_in_order(coord, other):
-    write_beat(coord, beat("n2", "sentinel", lag_s=0.5), 60)
-    write_beat(coord, beat("n2", running=1), 60)
+async def test_beats_are_the_last_of_each_node_and_role_in_order(store, other):
+    write_beat(store, beat("n2", "sentinel", lag_s=0.5), 60)
+    write_beat(store, beat("n2", running=1), 60)
     write_beat(other, beat("n1", "sentinel"), 60)
     write_beat(other, beat("n2", running=2, tier="heavy", cpu=1.0), 60)
-    assert await coord.beats() == [
+    assert await store.beats() == [
         beat("n1", "sentinel"),
         beat("n2", running=2, tier="heavy", cpu=1.0),
         beat("n2", "sentinel", lag_s=0.5),
     ]
 
 
-async def test_beat_runs_out_unless_renewed(coord, harness):
-    write_beat(coord, beat("n1"), 1)
-    write_beat(coord, beat("n2"), 1)
-    write_beat(coord, beat("n2"), 60)
+async def test_beat_runs_out_unless_renewed(store, harness):
+    write_beat(store, beat("n1"), 1)
+    write_beat(store, beat("n2"), 1)
+    write_beat(store, beat("n2"), 60)
     await harness.advance(1.1)
-    assert [each.node for each in await coord.beats()] == ["n2"]
+    assert [each.node for each in await store.beats()] == ["n2"]
 
 
 @pytest.fixture
@@ -297,9 +297,9 @@ def eager_threads():
 
 
 @pytest.mark.usefixtures("eager_threads")
-async def test_beat_writer_writes_from_threads(coord):
+async def test_beat_writer_writes_from_threads(store):
     def write(node: str) -> None:
-        writer = coord.beat_writer()
+        writer = store.beat_writer()
         for n in range(200):
             writer.write(beat(f"{node}-{n}", running=n), 60)
         writer.close()
@@ -309,25 +309,25 @@ async def test_beat_writer_writes_from_threads(coord):
         thread.start()
     with anyio.fail_after(10):
         while any(thread.is_alive() for thread in threads):
-            await coord.beats()  # a concurrent read must not fail
-    assert len(await coord.beats()) == 600
+            await store.beats()  # a concurrent read must not fail
+    assert len(await store.beats()) == 600
 
 
-async def test_a_beat_is_withdrawn_unless_another_process_has_beaten_since(coord):
+async def test_a_beat_is_withdrawn_unless_another_process_has_beaten_since(store):
     old, new = beat("n1", running=1), beat("n1", running=2)
-    writer = coord.beat_writer()
+    writer = store.beat_writer()
     writer.write(old, 60)
     writer.write(new, 60)
     writer.withdraw(old)
-    assert await coord.beats() == [new]
+    assert await store.beats() == [new]
     writer.withdraw(new)
-    assert await coord.beats() == []
+    assert await store.beats() == []
     writer.close()
 
 
-async def test_closed_beat_writer_writes_no_more(coord):
-    writer = coord.beat_writer()
+async def test_closed_beat_writer_writes_no_more(store):
+    writer = store.beat_writer()
     writer.close()
-    with pytest.raises(CoordUnavailable):
+    with pytest.raises(StoreUnavailable):
         writer.write(beat("n1"), 60)
-    assert await coord.beats() == []
+    assert await store.beats() == []

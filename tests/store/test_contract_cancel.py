@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors.store import Claim, Coord, done_channel
+from fogactors.store import Claim, Store, done_channel
 from tests.store.test_contract import result, take
 
 pytestmark = pytest.mark.asyncio
@@ -16,146 +16,146 @@ def cancellation(task_id: str = "me-1", **fields):
 # -- cancellations
 
 
-async def test_cancel_records_keeps_and_notifies(coord, other):
+async def test_cancel_records_keeps_and_notifies(store, other):
     async with other.listen(done_channel("me-1")) as notices:
-        assert await coord.cancel(cancellation()) == cancellation()
+        assert await store.cancel(cancellation()) == cancellation()
         assert await take(notices, 1) == ["me-1"]
     assert await other.result("me-1") == cancellation()
     assert await other.cancelled() == {"me-1": 0}
     assert await other.record(result()) == "duplicate"  # it ended before it could be stopped
 
 
-async def test_a_repeated_cancel_notifies_only_once(coord, other):
+async def test_a_repeated_cancel_notifies_only_once(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         for _ in range(3):
-            assert await coord.cancel(cancellation()) == cancellation()
-        await coord.notify(done_channel("me-1"), "next")
+            assert await store.cancel(cancellation()) == cancellation()
+        await store.notify(done_channel("me-1"), "next")
         assert await take(notices, 2) == ["me-1", "next"]
-    assert await coord.cancelled() == {"me-1": 0}
+    assert await store.cancelled() == {"me-1": 0}
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "expired", "worker_lost"])
-async def test_cancelling_a_finished_task_changes_nothing(coord, other, state):
-    await coord.record(result(state=state))
+async def test_cancelling_a_finished_task_changes_nothing(store, other, state):
+    await store.record(result(state=state))
     assert await other.cancel(cancellation()) == result(state=state)
     assert await other.result("me-1") == result(state=state)
     assert await other.cancelled() == {}
 
 
-async def test_the_first_cancellation_stands(coord, other):
-    await coord.cancel(cancellation(worker="first"))
+async def test_the_first_cancellation_stands(store, other):
+    await store.cancel(cancellation(worker="first"))
     assert (await other.cancel(cancellation(worker="second"))).worker == "first"
 
 
-async def test_cancel_keeps_a_cancellation_that_a_worker_recorded(coord):
+async def test_cancel_keeps_a_cancellation_that_a_worker_recorded(store):
     """The broker may deliver the task again after its result has expired."""
-    await coord.record(cancellation(worker="w1"))
-    assert (await coord.cancel(cancellation(worker="me"))).worker == "w1"
-    assert await coord.cancelled() == {"me-1": 0}
+    await store.record(cancellation(worker="w1"))
+    assert (await store.cancel(cancellation(worker="me"))).worker == "w1"
+    assert await store.cancelled() == {"me-1": 0}
 
 
-async def test_a_replay_is_cancelled_although_the_first_run_failed(coord):
-    await coord.record(result(state="failed", generation=0))
-    assert await coord.cancel(cancellation(generation=1)) == cancellation(generation=1)
-    assert await coord.result("me-1") == cancellation(generation=1)
-    assert await coord.cancelled() == {"me-1": 1}
+async def test_a_replay_is_cancelled_although_the_first_run_failed(store):
+    await store.record(result(state="failed", generation=0))
+    assert await store.cancel(cancellation(generation=1)) == cancellation(generation=1)
+    assert await store.result("me-1") == cancellation(generation=1)
+    assert await store.cancelled() == {"me-1": 1}
 
 
 @pytest.mark.parametrize("state", ["succeeded", "cancelled"])
-async def test_an_older_generation_cannot_be_cancelled_after_a_replay(coord, state):
+async def test_an_older_generation_cannot_be_cancelled_after_a_replay(store, state):
     replay = result(generation=1, state=state)
-    await coord.record(replay)
-    assert await coord.cancel(cancellation(generation=0)) == replay
-    assert await coord.cancelled() == {}
+    await store.record(replay)
+    assert await store.cancel(cancellation(generation=0)) == replay
+    assert await store.cancelled() == {}
 
 
-async def test_cancelled_returns_the_newest_generation_of_each_task(coord, other, harness):
+async def test_cancelled_returns_the_newest_generation_of_each_task(store, other, harness):
     for generation in (0, 1, 10):
-        await coord.cancel(cancellation(generation=generation), ttl_s=1)
+        await store.cancel(cancellation(generation=generation), ttl_s=1)
     await harness.advance(1.1)  # the record is gone, and an old worker cancels what it still holds
     await other.cancel(cancellation(generation=2))
     await other.cancel(cancellation("you:2-7"))
-    assert await coord.cancelled() == {"me-1": 10, "you:2-7": 0}
+    assert await store.cancelled() == {"me-1": 10, "you:2-7": 0}
 
 
-async def test_a_cancellation_outlives_its_result(coord, harness):
-    await coord.cancel(cancellation("me-1"), ttl_s=1, keep_s=60)
-    await coord.cancel(cancellation("me-2"), ttl_s=60, keep_s=1)
+async def test_a_cancellation_outlives_its_result(store, harness):
+    await store.cancel(cancellation("me-1"), ttl_s=1, keep_s=60)
+    await store.cancel(cancellation("me-2"), ttl_s=60, keep_s=1)
     await harness.advance(1.1)
-    assert await coord.result("me-1") is None
-    assert await coord.cancelled() == {"me-1": 0}
-    await coord.cancel(cancellation("me-3"))
-    assert await coord.cancelled() == {"me-1": 0, "me-3": 0}
+    assert await store.result("me-1") is None
+    assert await store.cancelled() == {"me-1": 0}
+    await store.cancel(cancellation("me-3"))
+    assert await store.cancelled() == {"me-1": 0, "me-3": 0}
 
 
-async def test_cancelled_returns_more_than_one_batch(coord):
+async def test_cancelled_returns_more_than_one_batch(store):
     async def cancel(numbers: range) -> None:
         for n in numbers:
-            await coord.cancel(cancellation(f"me-{n}"))
+            await store.cancel(cancellation(f"me-{n}"))
 
     async with anyio.create_task_group() as group:
         for start in range(10):
             group.start_soon(cancel, range(start, 2500, 10))
-    assert await coord.cancelled() == {f"me-{n}": 0 for n in range(2500)}
+    assert await store.cancelled() == {f"me-{n}": 0 for n in range(2500)}
 
 
 # -- idempotency keys
 
 
-async def test_the_first_claim_holds_the_key(coord, other):
-    assert await coord.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
+async def test_the_first_claim_holds_the_key(store, other):
+    assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=False)
-    assert await coord.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
+    assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
     assert await other.claim("another", "you-1", ttl_s=60) == Claim("you-1", confirmed=False)
 
 
-async def test_a_confirmed_claim_is_confirmed_for_every_client(coord, other):
-    await coord.claim("k", "me-1", ttl_s=60)
+async def test_a_confirmed_claim_is_confirmed_for_every_client(store, other):
+    await store.claim("k", "me-1", ttl_s=60)
     for _ in range(2):
-        await coord.confirm("k", "me-1", ttl_s=60)
-    for client in (coord, other):
+        await store.confirm("k", "me-1", ttl_s=60)
+    for client in (store, other):
         assert await client.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
 
 
-async def test_another_task_cannot_confirm_a_claim(coord, other):
-    await coord.claim("k", "me-1", ttl_s=60)
+async def test_another_task_cannot_confirm_a_claim(store, other):
+    await store.claim("k", "me-1", ttl_s=60)
     await other.confirm("k", "you-1", ttl_s=60)
-    assert await coord.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
+    assert await store.claim("k", "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
 
 
-async def test_a_repeated_claim_does_not_extend_its_expiry_time(coord, other, harness):
-    await coord.claim("k", "me-1", ttl_s=1)
+async def test_a_repeated_claim_does_not_extend_its_expiry_time(store, other, harness):
+    await store.claim("k", "me-1", ttl_s=1)
     await other.claim("k", "you-1", ttl_s=60)
     await harness.advance(1.1)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("you-1", confirmed=False)
 
 
-async def test_a_confirmation_restarts_the_expiry_time(coord, other, harness):
-    await coord.claim("k", "me-1", ttl_s=1)
-    await coord.confirm("k", "me-1", ttl_s=60)
+async def test_a_confirmation_restarts_the_expiry_time(store, other, harness):
+    await store.claim("k", "me-1", ttl_s=1)
+    await store.confirm("k", "me-1", ttl_s=60)
     await harness.advance(1.1)
     assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
 
 
-async def test_confirming_an_expired_claim_takes_a_free_key(coord, other, harness):
+async def test_confirming_an_expired_claim_takes_a_free_key(store, other, harness):
     for key in ("free", "taken"):
-        await coord.claim(key, "me-1", ttl_s=1)
+        await store.claim(key, "me-1", ttl_s=1)
     await harness.advance(1.1)
     await other.claim("taken", "you-1", ttl_s=60)
     for key in ("free", "taken"):
-        await coord.confirm(key, "me-1", ttl_s=60)
+        await store.confirm(key, "me-1", ttl_s=60)
     assert await other.claim("free", "you-2", ttl_s=60) == Claim("me-1", confirmed=True)
     assert await other.claim("taken", "you-2", ttl_s=60) == Claim("you-1", confirmed=False)
 
 
-async def test_concurrent_claims_of_one_key_agree_on_one_holder(coord, other):
+async def test_concurrent_claims_of_one_key_agree_on_one_holder(store, other):
     claims: list[Claim] = []
 
-    async def claim(client: Coord, task_id: str) -> None:
+    async def claim(client: Store, task_id: str) -> None:
         claims.append(await client.claim("k", task_id, ttl_s=60))
 
     async with anyio.create_task_group() as group:
         for n in range(10):
-            group.start_soon(claim, (coord, other)[n % 2], f"me-{n}")
+            group.start_soon(claim, (store, other)[n % 2], f"me-{n}")
     assert len(claims) == 10
     assert len({each.task_id for each in claims}) == 1

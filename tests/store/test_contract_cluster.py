@@ -3,7 +3,7 @@
 import anyio.to_thread
 import pytest
 
-from fogactors.errors import CoordUnavailable, LeaseLost
+from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING
 from tests.store.beats import write_broker_beat
 
@@ -12,26 +12,26 @@ pytestmark = pytest.mark.asyncio
 ONE, TWO, THREE = "rabbit@rabbitmq1", "rabbit@rabbitmq2", "rabbit@rabbitmq3"
 
 
-async def test_a_lost_master_lease_removes_no_member(coord, other, harness):
-    await coord.join(CLUSTER_MEMBERS, ONE)
-    old = await coord.acquire(CLUSTER_MASTER, TWO, 1)
+async def test_a_lost_master_lease_removes_no_member(store, other, harness):
+    await store.join(CLUSTER_MEMBERS, ONE)
+    old = await store.acquire(CLUSTER_MASTER, TWO, 1)
     await harness.advance(1.1)
     with pytest.raises(LeaseLost):
-        await coord.expire_members(old, 0)
+        await store.expire_members(old, 0)
     new = await other.acquire(CLUSTER_MASTER, TWO, 30)  # the same node after a restart: only the token differs
     with pytest.raises(LeaseLost):
-        await coord.expire_members(old, 0)
-    assert await coord.members(CLUSTER_MEMBERS) == {ONE}
+        await store.expire_members(old, 0)
+    assert await store.members(CLUSTER_MEMBERS) == {ONE}
     assert await other.expire_members(new, 0) == [ONE]
 
 
-async def test_no_member_is_removed_before_the_lease_has_watched_long_enough(coord, other, harness):
+async def test_no_member_is_removed_before_the_lease_has_watched_long_enough(store, other, harness):
     """All heartbeats may be missing because the store was unavailable."""
-    await coord.join(CLUSTER_MEMBERS, ONE)
-    lease = await coord.acquire(CLUSTER_MASTER, ONE, 60)
-    assert await coord.expire_members(lease, 1) == []
+    await store.join(CLUSTER_MEMBERS, ONE)
+    lease = await store.acquire(CLUSTER_MASTER, ONE, 60)
+    assert await store.expire_members(lease, 1) == []
     await harness.advance(1.1)
-    await coord.release(lease)
+    await store.release(lease)
     lease = await other.acquire(CLUSTER_MASTER, TWO, 60)  # the new holder has not watched yet
     assert await other.expire_members(lease, 1) == []
     await harness.advance(0.6)
@@ -40,44 +40,44 @@ async def test_no_member_is_removed_before_the_lease_has_watched_long_enough(coo
     assert await other.expire_members(lease, 1) == [ONE]
 
 
-async def test_the_leases_of_the_cluster_are_independent(coord, other):
-    master = await coord.acquire(CLUSTER_MASTER, ONE, 30)
+async def test_the_leases_of_the_cluster_are_independent(store, other):
+    master = await store.acquire(CLUSTER_MASTER, ONE, 30)
     assert await other.acquire(CLUSTER_STOPPING, TWO, 30) is not None
     assert await other.acquire(CLUSTER_MASTER, TWO, 30) is None
     assert await other.holder(CLUSTER_MASTER) == ONE
-    await coord.release(master)
+    await store.release(master)
     assert (await other.acquire(CLUSTER_MASTER, TWO, 30)).token > master.token
 
 
-async def test_members_without_a_heartbeat_are_removed(coord, other, harness):
+async def test_members_without_a_heartbeat_are_removed(store, other, harness):
     for node in (THREE, ONE, TWO):
-        await coord.join(CLUSTER_MEMBERS, node)
-    write_broker_beat(coord, ONE, 1)
-    write_broker_beat(coord, TWO, 1)
-    write_broker_beat(coord, TWO, 60)
+        await store.join(CLUSTER_MEMBERS, node)
+    write_broker_beat(store, ONE, 1)
+    write_broker_beat(store, TWO, 1)
+    write_broker_beat(store, TWO, 60)
     lease = await other.acquire(CLUSTER_MASTER, TWO, 60)
     assert await other.expire_members(lease, 0) == [THREE]
     assert await other.expire_members(lease, 0) == []
     await harness.advance(1.1)
     assert await other.expire_members(lease, 0) == [ONE]
-    assert await coord.members(CLUSTER_MEMBERS) == {TWO}
-    write_broker_beat(coord, ONE, 60)
-    assert await coord.members(CLUSTER_MEMBERS) == {TWO}  # a heartbeat alone makes no member
-    await coord.join(CLUSTER_MEMBERS, ONE)
+    assert await store.members(CLUSTER_MEMBERS) == {TWO}
+    write_broker_beat(store, ONE, 60)
+    assert await store.members(CLUSTER_MEMBERS) == {TWO}  # a heartbeat alone makes no member
+    await store.join(CLUSTER_MEMBERS, ONE)
     assert await other.expire_members(lease, 0) == []
-    assert await coord.members(CLUSTER_MEMBERS) == {ONE, TWO}
+    assert await store.members(CLUSTER_MEMBERS) == {ONE, TWO}
 
 
-async def test_a_thread_writes_the_heartbeat_of_a_broker(coord):
+async def test_a_thread_writes_the_heartbeat_of_a_broker(store):
     def write() -> None:
-        writer = coord.beat_writer()
+        writer = store.beat_writer()
         writer.broker_beat(ONE, 60)
         writer.close()
-        with pytest.raises(CoordUnavailable):
+        with pytest.raises(StoreUnavailable):
             writer.broker_beat(TWO, 60)
 
     for node in (ONE, TWO):
-        await coord.join(CLUSTER_MEMBERS, node)
+        await store.join(CLUSTER_MEMBERS, node)
     await anyio.to_thread.run_sync(write)
-    lease = await coord.acquire(CLUSTER_MASTER, ONE, 60)
-    assert await coord.expire_members(lease, 0) == [TWO]
+    lease = await store.acquire(CLUSTER_MASTER, ONE, 60)
+    assert await store.expire_members(lease, 0) == [TWO]

@@ -7,7 +7,7 @@ from msgspec import Raw
 
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.flows import END, PAGE, START, FlowHead, FlowState, Node, ReadyStep, ResultPage, Taken
 
 pytestmark = pytest.mark.asyncio
@@ -32,134 +32,134 @@ def result(number: int, state="succeeded", value=b'{"state":"other"}', **fields)
     return TaskResult(task_id=task_id, name="t", state=state, value=Raw(value), finished=AT, **fields)
 
 
-async def take(coord, window: int = 1000, lease_s: float = 60) -> list[int]:
-    return [each.number for each in (await coord.flows.take(ID, window, lease_s)).steps]
+async def take(store, window: int = 1000, lease_s: float = 60) -> list[int]:
+    return [each.number for each in (await store.flows.take(ID, window, lease_s)).steps]
 
 
-async def states(coord) -> list[str]:
-    return [each.state for each in await coord.flows.steps(ID, 1)]
+async def states(store) -> list[str]:
+    return [each.state for each in await store.flows.steps(ID, 1)]
 
 
-async def test_a_gather_joins_once_however_often_its_members_are_added_or_recorded(coord):
-    assert await coord.flows.add(HEAD, joined(), 60)
-    assert await take(coord) == [1, 2]
+async def test_a_gather_joins_once_however_often_its_members_are_added_or_recorded(store):
+    assert await store.flows.add(HEAD, joined(), 60)
+    assert await take(store) == [1, 2]
     for generation in (0, 0, 1):
-        await coord.record(result(2, generation=generation))
-        await coord.flows.add(HEAD, joined(), 60)
-    assert await take(coord) == []
-    assert await states(coord) == ["submitted", "succeeded", "pending"]
-    assert await coord.flows.results(ID, -1, 0) is None
-    assert await coord.flows.due(10) == []
-    await coord.record_new([result(1)])
-    assert await coord.flows.due(10) == [ID]
-    assert (await take(coord), await take(coord)) == ([3], [])
-    assert await coord.flows.results(ID, -1, 0) == ResultPage([result(1), result(2)], 2)
+        await store.record(result(2, generation=generation))
+        await store.flows.add(HEAD, joined(), 60)
+    assert await take(store) == []
+    assert await states(store) == ["submitted", "succeeded", "pending"]
+    assert await store.flows.results(ID, -1, 0) is None
+    assert await store.flows.due(10) == []
+    await store.record_new([result(1)])
+    assert await store.flows.due(10) == [ID]
+    assert (await take(store), await take(store)) == ([3], [])
+    assert await store.flows.results(ID, -1, 0) == ResultPage([result(1), result(2)], 2)
 
 
-async def test_a_gather_does_not_join_before_it_is_complete(coord):
+async def test_a_gather_does_not_join_before_it_is_complete(store):
     for node in joined()[:2]:
-        await coord.flows.add(HEAD, [node], 60)
-        assert await take(coord) == [node.number]
-        await coord.record(result(node.number))
-    assert await coord.flows.results(ID, -1, 0) is None
-    await coord.flows.add(HEAD, joined()[2:], 60)
-    assert await take(coord) == [3]
+        await store.flows.add(HEAD, [node], 60)
+        assert await take(store) == [node.number]
+        await store.record(result(node.number))
+    assert await store.flows.results(ID, -1, 0) is None
+    await store.flows.add(HEAD, joined()[2:], 60)
+    assert await take(store) == [3]
 
 
-async def test_unconfirmed_steps_are_taken_again_after_their_lease(coord, harness):
-    await coord.flows.add(HEAD, joined(3), 60)
-    await take(coord, lease_s=0.05)
-    await coord.flows.confirm(ID, [1])
-    await coord.record(result(2))
+async def test_unconfirmed_steps_are_taken_again_after_their_lease(store, harness):
+    await store.flows.add(HEAD, joined(3), 60)
+    await take(store, lease_s=0.05)
+    await store.flows.confirm(ID, [1])
+    await store.record(result(2))
     await harness.advance(0.1)
-    assert await coord.flows.take(ID, 1, 0.05) == Taken((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
+    assert await store.flows.take(ID, 1, 0.05) == Taken((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
     await harness.advance(0.1)
-    assert await coord.flows.due(10) == [ID]
+    assert await store.flows.due(10) == [ID]
 
 
-async def test_the_window_counts_steps_until_they_end(coord):
-    await coord.flows.add(HEAD, joined(5), 60)
-    assert await take(coord, window=2) == [1, 2]
-    await coord.record(result(1))
-    await coord.flows.confirm(ID, [1, 2])
-    assert await take(coord, window=2) == [3]
+async def test_the_window_counts_steps_until_they_end(store):
+    await store.flows.add(HEAD, joined(5), 60)
+    assert await take(store, window=2) == [1, 2]
+    await store.record(result(1))
+    await store.flows.confirm(ID, [1, 2])
+    assert await take(store, window=2) == [3]
 
 
 @pytest.mark.parametrize("number", [START, 1, 3])
-async def test_the_first_failure_or_cancellation_ends_the_flow(coord, number):
-    await coord.flows.add(HEAD, joined(), 60)
-    await coord.cancel(result(number, "cancelled"))
-    await coord.record(result(2, "failed"))
-    assert await coord.flows.take(ID, 10, 60) == Taken(has_ended=True)
-    assert await coord.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number)
-    assert await coord.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")])
-    assert await states(coord) == ["cancelled", "failed", "cancelled"]
-    assert not await coord.flows.add(HEAD, [step(4)], 60)
+async def test_the_first_failure_or_cancellation_ends_the_flow(store, number):
+    await store.flows.add(HEAD, joined(), 60)
+    await store.cancel(result(number, "cancelled"))
+    await store.record(result(2, "failed"))
+    assert await store.flows.take(ID, 10, 60) == Taken(has_ended=True)
+    assert await store.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number)
+    assert await store.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")])
+    assert await states(store) == ["cancelled", "failed", "cancelled"]
+    assert not await store.flows.add(HEAD, [step(4)], 60)
 
 
-async def test_a_failure_fills_its_error_slot_also_before_the_rest_of_its_member_is_added(coord):
-    await coord.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
-    await coord.record(result(1, "failed"))
+async def test_a_failure_fills_its_error_slot_also_before_the_rest_of_its_member_is_added(store):
+    await store.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
+    await store.record(result(1, "failed"))
     inner = [step(3, slot="-2:0", error_slot="-1:1"), Node(number=-2, slot="-1:1", members=1)]
     outer = Node(number=-1, slot=END, members=2, returns_errors=True)
-    await coord.flows.add(HEAD, [step(2, after=1, slot="-1:0"), *inner, outer], 60)
-    assert await take(coord) == [3]
-    await coord.record(result(3))
-    assert (await coord.flows.state(ID)).end == -1
-    assert await coord.flows.results(ID, -1, 0) == ResultPage([result(1, "failed"), -2], 2, returns_errors=True)
+    await store.flows.add(HEAD, [step(2, after=1, slot="-1:0"), *inner, outer], 60)
+    assert await take(store) == [3]
+    await store.record(result(3))
+    assert (await store.flows.state(ID)).end == -1
+    assert await store.flows.results(ID, -1, 0) == ResultPage([result(1, "failed"), -2], 2, returns_errors=True)
 
 
 @pytest.mark.parametrize(("added", "has_ended"), [(3, True), (4, False)])
-async def test_only_an_incomplete_flow_ends_with_the_lease_of_its_submitter(coord, harness, added, has_ended):
-    await coord.flows.add(HEAD, joined()[:added], 0.05)
-    await take(coord, lease_s=0.05)
-    await coord.flows.confirm(ID, [1, 2])
+async def test_only_an_incomplete_flow_ends_with_the_lease_of_its_submitter(store, harness, added, has_ended):
+    await store.flows.add(HEAD, joined()[:added], 0.05)
+    await take(store, lease_s=0.05)
+    await store.flows.confirm(ID, [1, 2])
     await harness.advance(0.1)
-    assert (await coord.flows.take(ID, 10, 60)).has_ended == has_ended
+    assert (await store.flows.take(ID, 10, 60)).has_ended == has_ended
 
 
-async def test_a_flow_and_its_results_expire_only_after_it_is_closed(coord, harness):
-    await coord.flows.add(HEAD, joined(), 60)
-    await coord.record(result(1, "failed"), ttl_s=0.05)
+async def test_a_flow_and_its_results_expire_only_after_it_is_closed(store, harness):
+    await store.flows.add(HEAD, joined(), 60)
+    await store.record(result(1, "failed"), ttl_s=0.05)
     await harness.advance(0.1)
-    assert await coord.flows.results(ID, 1, 0) == ResultPage([result(1, "failed")])
-    await coord.flows.close(ID, 0.05)
-    await coord.record(result(2))
-    assert (await coord.flows.due(10), await coord.flows.take(ID, 10, 60)) == ([], Taken())
+    assert await store.flows.results(ID, 1, 0) == ResultPage([result(1, "failed")])
+    await store.flows.close(ID, 0.05)
+    await store.record(result(2))
+    assert (await store.flows.due(10), await store.flows.take(ID, 10, 60)) == ([], Taken())
     await harness.advance(0.1)
-    assert await coord.record(result(3)) == "recorded"
-    assert not await coord.flows.add(HEAD, [step(4)], 60)
-    assert (await coord.flows.state(ID), await states(coord)) == (None, [])
+    assert await store.record(result(3)) == "recorded"
+    assert not await store.flows.add(HEAD, [step(4)], 60)
+    assert (await store.flows.state(ID), await states(store)) == (None, [])
 
 
-async def test_pages_are_limited_by_count_and_by_size(coord):
-    await coord.flows.add(HEAD, joined(PAGE + 10), 60)
-    taken = await coord.flows.take(ID, 1000, 60)
-    assert (len(taken.steps), taken.has_more, len(await states(coord))) == (PAGE, True, PAGE)
+async def test_pages_are_limited_by_count_and_by_size(store):
+    await store.flows.add(HEAD, joined(PAGE + 10), 60)
+    taken = await store.flows.take(ID, 1000, 60)
+    assert (len(taken.steps), taken.has_more, len(await states(store))) == (PAGE, True, PAGE)
     large = b'"%b"' % (b"x" * 60_000)
-    await coord.record_new([result(n, value=large if n > PAGE else b"1") for n in range(1, PAGE + 11)])
-    assert [len((await coord.flows.results(ID, -1, start)).items) for start in (0, PAGE, PAGE + 9)] == [PAGE, 5, 1]
+    await store.record_new([result(n, value=large if n > PAGE else b"1") for n in range(1, PAGE + 11)])
+    assert [len((await store.flows.results(ID, -1, start)).items) for start in (0, PAGE, PAGE + 9)] == [PAGE, 5, 1]
 
 
 async def test_the_journal_keeps_a_flow_until_it_expires(tmp_path):
-    def restored(journal: Journal) -> MemoryCoord:
-        store = MemoryStore()
-        store.keep(journal)
-        return MemoryCoord(store)
+    def restored(journal: Journal) -> MemoryStore:
+        keyspace = Keyspace()
+        keyspace.keep(journal)
+        return MemoryStore(keyspace)
 
     async with Journal.open(tmp_path) as journal:
-        coord = restored(journal)
-        await coord.flows.add(HEAD, joined(3), 60)
-        await take(coord)
-        await coord.flows.confirm(ID, [1])
-        await coord.record(result(2))
+        store = restored(journal)
+        await store.flows.add(HEAD, joined(3), 60)
+        await take(store)
+        await store.flows.confirm(ID, [1])
+        await store.record(result(2))
     async with Journal.open(tmp_path) as journal:
-        coord = restored(journal)
-        assert await coord.flows.take(ID, 10, 60) == Taken((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
-        await coord.record_new([result(1), result(3)])
-        assert await take(coord) == [4]
-        await coord.record(result(4))
-        await coord.flows.close(ID, 0)
+        store = restored(journal)
+        assert await store.flows.take(ID, 10, 60) == Taken((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
+        await store.record_new([result(1), result(3)])
+        assert await take(store) == [4]
+        await store.record(result(4))
+        await store.flows.close(ID, 0)
     async with Journal.open(tmp_path) as journal:
         assert await restored(journal).flows.state(ID) is None
     async with Journal.open(tmp_path) as journal:

@@ -7,47 +7,47 @@ from fogactors.store.history import CHUNK_BYTES, OVERHEAD_BYTES, Page
 pytestmark = pytest.mark.asyncio
 
 
-async def chunks_in(coord):
+async def chunks_in(store):
     found, position = [], 0
-    while chunks := (await coord.history.read(position)).chunks:
+    while chunks := (await store.history.read(position)).chunks:
         found += [chunk for _, chunk in chunks]
         position = chunks[-1][0]
     return found
 
 
-async def test_a_reader_continues_behind_its_position(coord, other):
+async def test_a_reader_continues_behind_its_position(store, other):
     assert await other.history.read(0) == Page(None, [])
-    await coord.history.append(b"one")
+    await store.history.append(b"one")
     ((position, _),) = (await other.history.read(0)).chunks
-    await coord.history.append(b"\xff two")
+    await store.history.append(b"\xff two")
     page = await other.history.read(position)
     assert (page.first, [chunk for _, chunk in page.chunks]) == (position, [b"\xff two"])
 
 
-async def test_large_chunks_are_read_in_pages(coord):
+async def test_large_chunks_are_read_in_pages(store):
     chunks = [bytes([number]) * (CHUNK_BYTES - 1000) for number in range(6)]
     for chunk in chunks:
-        await coord.history.append(chunk)
-    assert len((await coord.history.read(0)).chunks) == 2
-    assert await chunks_in(coord) == chunks
+        await store.history.append(chunk)
+    assert len((await store.history.read(0)).chunks) == 2
+    assert await chunks_in(store) == chunks
 
 
-async def test_the_size_limit_holds_for_all_writers(coord, other):
+async def test_the_size_limit_holds_for_all_writers(store, other):
     await other.history.limit(60, 2 * (1 + OVERHEAD_BYTES))
     for chunk in (b"a", b"b", b"c", b"d"):
-        await coord.history.append(chunk)
-    assert await chunks_in(coord) == [b"c", b"d"]
+        await store.history.append(chunk)
+    assert await chunks_in(store) == [b"c", b"d"]
 
 
-async def test_old_chunks_expire_without_a_write(coord):
-    await coord.history.append(b"old")
-    await coord.history.limit(60, 1000)
-    assert await chunks_in(coord) == [b"old"]
-    await coord.history.limit(1e-6, 1000)
-    assert await coord.history.read(0) == Page(None, [])
+async def test_old_chunks_expire_without_a_write(store):
+    await store.history.append(b"old")
+    await store.history.limit(60, 1000)
+    assert await chunks_in(store) == [b"old"]
+    await store.history.limit(1e-6, 1000)
+    assert await store.history.read(0) == Page(None, [])
 
 
-async def test_a_limit_of_no_time_keeps_nothing(coord):
-    await coord.history.limit(0, 1000)
-    await coord.history.append(b"secret")
-    assert await chunks_in(coord) == []
+async def test_a_limit_of_no_time_keeps_nothing(store):
+    await store.history.limit(0, 1000)
+    await store.history.append(b"secret")
+    assert await chunks_in(store) == []

@@ -44,8 +44,8 @@ async def build(index: LetterIndex, *records: ParkedLetter | DeadLetterFate) -> 
 
 
 @pytest.fixture
-def index(coord) -> LetterIndex:
-    return coord.letters
+def index(store) -> LetterIndex:
+    return store.letters
 
 
 @pytest.fixture

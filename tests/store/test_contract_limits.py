@@ -14,86 +14,86 @@ def permit(ticket, *, key="k", at_once=1, interval_s=0.0, lease_s=60.0):
     return Permit(key, CHANNEL, ticket, f"holder of {ticket}", at_once, interval_s, lease_s)
 
 
-async def test_clients_share_the_permits_of_a_key(coord, other):
-    assert await coord.limits.acquire(permit("a", at_once=2)) is None
+async def test_clients_share_the_permits_of_a_key(store, other):
+    assert await store.limits.acquire(permit("a", at_once=2)) is None
     assert await other.limits.acquire(permit("b", at_once=2)) is None
-    wait = await coord.limits.acquire(permit("c", at_once=2))
+    wait = await store.limits.acquire(permit("c", at_once=2))
     assert wait.position == 0
     assert wait.again_s == pytest.approx(60, abs=10)
-    assert await coord.limits.acquire(permit("d", key="another")) is None
+    assert await store.limits.acquire(permit("d", key="another")) is None
 
 
-async def test_repeated_calls_take_and_free_one_permit(coord):
+async def test_repeated_calls_take_and_free_one_permit(store):
     for ticket in "aab":
-        assert await coord.limits.acquire(permit(ticket, at_once=2)) is None
+        assert await store.limits.acquire(permit(ticket, at_once=2)) is None
     for _ in range(2):
-        await coord.limits.release(permit("a", at_once=2), 0.0)
-    assert await coord.limits.acquire(permit("c", at_once=2)) is None
-    assert await coord.limits.acquire(permit("d", at_once=2)) is not None
+        await store.limits.release(permit("a", at_once=2), 0.0)
+    assert await store.limits.acquire(permit("c", at_once=2)) is None
+    assert await store.limits.acquire(permit("d", at_once=2)) is not None
 
 
-async def test_a_free_permit_goes_to_the_first_ticket_which_is_called(coord, other):
-    await coord.limits.acquire(permit("a"))
-    assert [(await coord.limits.acquire(permit(ticket))).position for ticket in "cbdc"] == [0, 0, 2, 1]
+async def test_a_free_permit_goes_to_the_first_ticket_which_is_called(store, other):
+    await store.limits.acquire(permit("a"))
+    assert [(await store.limits.acquire(permit(ticket))).position for ticket in "cbdc"] == [0, 0, 2, 1]
     async with other.listen(CHANNEL) as notices:
-        await coord.limits.release(permit("a"), 0.0)
-        assert await coord.limits.acquire(permit("c")) is not None
+        await store.limits.release(permit("a"), 0.0)
+        assert await store.limits.acquire(permit("c")) is not None
         with anyio.fail_after(10):
             assert await anext(notices) == "k\nb"
-    assert await coord.limits.acquire(permit("b")) is None
+    assert await store.limits.acquire(permit("b")) is None
 
 
-async def test_an_absent_ticket_is_passed_and_is_first_when_it_returns(coord, harness):
+async def test_an_absent_ticket_is_passed_and_is_first_when_it_returns(store, harness):
     for ticket in "abcd":
-        await coord.limits.acquire(permit(ticket))
-    await coord.limits.release(permit("a"), 0.0)
+        await store.limits.acquire(permit(ticket))
+    await store.limits.release(permit("a"), 0.0)
     await harness.advance(PASS_AFTER_S + 0.01)
-    assert await coord.limits.acquire(permit("c")) is None
-    assert [(await coord.limits.acquire(permit(ticket))).position for ticket in "dbd"] == [0, 0, 1]
-    await coord.limits.release(permit("c"), 0.0)
+    assert await store.limits.acquire(permit("c")) is None
+    assert [(await store.limits.acquire(permit(ticket))).position for ticket in "dbd"] == [0, 0, 1]
+    await store.limits.release(permit("c"), 0.0)
     await harness.advance(PASS_AGAIN_S + 0.01)  # the second time it is passed sooner
-    assert await coord.limits.acquire(permit("d")) is None
+    assert await store.limits.acquire(permit("d")) is None
 
 
-async def test_a_withdrawn_ticket_leaves_the_list(coord):
+async def test_a_withdrawn_ticket_leaves_the_list(store):
     for ticket in "abc":
-        await coord.limits.acquire(permit(ticket))
-    await coord.limits.release(permit("b"), 0.0)
-    assert (await coord.limits.acquire(permit("c"))).position == 0
+        await store.limits.acquire(permit(ticket))
+    await store.limits.release(permit("b"), 0.0)
+    assert (await store.limits.acquire(permit("c"))).position == 0
 
 
-async def test_an_expired_permit_goes_to_another_holder_and_cannot_be_renewed(coord, harness):
-    await coord.limits.acquire(permit("a", lease_s=0.05))
+async def test_an_expired_permit_goes_to_another_holder_and_cannot_be_renewed(store, harness):
+    await store.limits.acquire(permit("a", lease_s=0.05))
     await harness.advance(0.1)
-    assert await coord.limits.acquire(permit("b")) is None
-    assert not await coord.limits.renew(permit("a"))
-    await coord.limits.release(permit("a"), 0.0)
-    assert await coord.limits.acquire(permit("c")) is not None
+    assert await store.limits.acquire(permit("b")) is None
+    assert not await store.limits.renew(permit("a"))
+    await store.limits.release(permit("a"), 0.0)
+    assert await store.limits.acquire(permit("c")) is not None
 
 
-async def test_a_renewal_extends_a_permit(coord, harness):
-    await coord.limits.acquire(permit("a", lease_s=0.1))
-    assert await coord.limits.renew(permit("a"))
+async def test_a_renewal_extends_a_permit(store, harness):
+    await store.limits.acquire(permit("a", lease_s=0.1))
+    assert await store.limits.renew(permit("a"))
     await harness.advance(0.2)
-    assert await coord.limits.acquire(permit("b")) is not None
+    assert await store.limits.acquire(permit("b")) is not None
 
 
-async def test_a_renewal_restores_a_permit_that_the_store_has_lost(coord):
-    assert await coord.limits.renew(permit("a"))
-    assert await coord.limits.acquire(permit("b")) is not None
+async def test_a_renewal_restores_a_permit_that_the_store_has_lost(store):
+    assert await store.limits.renew(permit("a"))
+    assert await store.limits.acquire(permit("b")) is not None
 
 
-async def test_starts_are_an_interval_apart_also_after_a_pause(coord, harness):
-    assert await coord.limits.acquire(permit("a", at_once=0, interval_s=0.05)) is None
+async def test_starts_are_an_interval_apart_also_after_a_pause(store, harness):
+    assert await store.limits.acquire(permit("a", at_once=0, interval_s=0.05)) is None
     await harness.advance(0.4)
-    assert await coord.limits.acquire(permit("b", at_once=0, interval_s=100)) is None
-    wait = await coord.limits.acquire(permit("c", at_once=0, interval_s=100))
+    assert await store.limits.acquire(permit("b", at_once=0, interval_s=100)) is None
+    wait = await store.limits.acquire(permit("c", at_once=0, interval_s=100))
     assert wait.again_s == wait.rate_s == pytest.approx(100, abs=10)
 
 
-async def test_waiting_tasks_learn_the_mean_run_time(coord):
+async def test_waiting_tasks_learn_the_mean_run_time(store):
     for ticket, run_s in (("a", 1.0), ("b", 2.0)):
-        await coord.limits.acquire(permit(ticket))
-        await coord.limits.release(permit(ticket), run_s)
-    await coord.limits.acquire(permit("c"))
-    assert (await coord.limits.acquire(permit("d"))).run_s == pytest.approx(1.1)
+        await store.limits.acquire(permit(ticket))
+        await store.limits.release(permit(ticket), run_s)
+    await store.limits.acquire(permit("c"))
+    assert (await store.limits.acquire(permit("d"))).run_s == pytest.approx(1.1)

@@ -19,40 +19,40 @@ def stored(schedule_id: str, revision: str, wake_s: float = 0) -> Schedule:
     return Schedule(id=schedule_id, revision=revision, definition=definition, next_due=AT, wake=wake, outbox=(AT,))
 
 
-async def test_only_the_first_of_two_writers_of_one_revision_wins(coord, other):
-    assert await coord.schedules.swap(ID, "", stored(ID, "a"))
+async def test_only_the_first_of_two_writers_of_one_revision_wins(store, other):
+    assert await store.schedules.swap(ID, "", stored(ID, "a"))
     assert not await other.schedules.swap(ID, "", stored(ID, "b"))
     assert await other.schedules.swap(ID, "a", stored(ID, "c"))
-    assert not await coord.schedules.swap(ID, "a", stored(ID, "d"))
-    assert not await coord.schedules.swap(ID, "a", None)
-    assert await coord.schedules.get(ID) == stored(ID, "c")
+    assert not await store.schedules.swap(ID, "a", stored(ID, "d"))
+    assert not await store.schedules.swap(ID, "a", None)
+    assert await store.schedules.get(ID) == stored(ID, "c")
 
 
-async def test_a_repeated_swap_has_the_same_answer(coord):
+async def test_a_repeated_swap_has_the_same_answer(store):
     for revision, new in (("", stored(ID, "a")), ("a", stored(ID, "b")), ("b", None)):
-        assert await coord.schedules.swap(ID, revision, new)
-        assert await coord.schedules.swap(ID, revision, new)
+        assert await store.schedules.swap(ID, revision, new)
+        assert await store.schedules.swap(ID, revision, new)
 
 
-async def test_a_deleted_schedule_leaves_nothing_and_a_late_writer_does_not_restore_it(coord):
-    await coord.schedules.swap(ID, "", stored(ID, "a"))
-    await coord.schedules.swap(ID, "a", None)
-    assert not await coord.schedules.swap(ID, "a", stored(ID, "b"))
-    assert await coord.schedules.get(ID) is None
-    assert await coord.schedules.ids("", 10) == []
-    assert await coord.schedules.upcoming("shop", AT.timestamp(), 10) == []
+async def test_a_deleted_schedule_leaves_nothing_and_a_late_writer_does_not_restore_it(store):
+    await store.schedules.swap(ID, "", stored(ID, "a"))
+    await store.schedules.swap(ID, "a", None)
+    assert not await store.schedules.swap(ID, "a", stored(ID, "b"))
+    assert await store.schedules.get(ID) is None
+    assert await store.schedules.ids("", 10) == []
+    assert await store.schedules.upcoming("shop", AT.timestamp(), 10) == []
 
 
-async def test_upcoming_schedules_are_those_of_one_service_by_wake_time(coord):
+async def test_upcoming_schedules_are_those_of_one_service_by_wake_time(store):
     for each, wake_s in (("shop/a", 2), ("shop/b", 0), ("shop/c", 3), ("shop-2/a", 0)):
-        await coord.schedules.swap(each, "", stored(each, "a", wake_s))
+        await store.schedules.swap(each, "", stored(each, "a", wake_s))
     at = AT.timestamp()
-    assert await coord.schedules.upcoming("shop", at + 2, 10) == [(at, "shop/b"), (at + 2, "shop/a")]
-    assert await coord.schedules.upcoming("shop", at + 2, 1) == [(at, "shop/b")]
+    assert await store.schedules.upcoming("shop", at + 2, 10) == [(at, "shop/b"), (at + 2, "shop/a")]
+    assert await store.schedules.upcoming("shop", at + 2, 1) == [(at, "shop/b")]
 
 
-async def test_ids_come_in_pages(coord):
+async def test_ids_come_in_pages(store):
     for each in ("b/a", "a/b", "a/a"):
-        await coord.schedules.swap(each, "", stored(each, "a"))
-    assert await coord.schedules.ids("", 2) == ["a/a", "a/b"]
-    assert await coord.schedules.ids("a/b", 2) == ["b/a"]
+        await store.schedules.swap(each, "", stored(each, "a"))
+    assert await store.schedules.ids("", 2) == ["a/a", "a/b"]
+    assert await store.schedules.ids("a/b", 2) == ["b/a"]

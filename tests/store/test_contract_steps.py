@@ -5,22 +5,22 @@ import pytest
 pytestmark = pytest.mark.asyncio
 
 
-async def test_the_first_value_of_a_step_stays(coord, other):
-    assert await coord.steps.put("a", "charge", '"5 €"', 60) == '"5 €"'
+async def test_the_first_value_of_a_step_stays(store, other):
+    assert await store.steps.put("a", "charge", '"5 €"', 60) == '"5 €"'
     assert await other.steps.put("a", "charge", "null", 60) == '"5 €"'
     assert await other.steps.get("a", "charge") == '"5 €"'
 
 
-async def test_a_step_belongs_to_its_task_and_name(coord):
-    await coord.steps.put("a", "charge", "null", 60)
-    assert await coord.steps.get("a", "ship") is None
-    assert await coord.steps.get("b", "charge") is None
+async def test_a_step_belongs_to_its_task_and_name(store):
+    await store.steps.put("a", "charge", "null", 60)
+    assert await store.steps.get("a", "ship") is None
+    assert await store.steps.get("b", "charge") is None
 
 
-async def test_the_steps_of_a_task_expire_together(coord, harness):
+async def test_the_steps_of_a_task_expire_together(store, harness):
     for task_id in "abc":
-        await coord.steps.put(task_id, "charge", "1", 60)
-    await coord.steps.put("a", "ship", "2", 0.05)
-    await coord.steps.expire("b", 0.05)
+        await store.steps.put(task_id, "charge", "1", 60)
+    await store.steps.put("a", "ship", "2", 0.05)
+    await store.steps.expire("b", 0.05)
     await harness.advance(0.1)
-    assert [await coord.steps.get(task_id, "charge") for task_id in "abc"] == [None, None, "1"]
+    assert [await store.steps.get(task_id, "charge") for task_id in "abc"] == [None, None, "1"]

@@ -10,7 +10,7 @@ import anyio.to_thread
 import pytest
 import redis.asyncio
 
-from fogactors.errors import CoordRefused
+from fogactors.errors import StoreRejected
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.store import (
@@ -22,7 +22,7 @@ from fogactors.store import (
     ParkedLetter,
     done_channel,
 )
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from fogactors.store.limits import Permit
 from fogactors.wire.access import ACCESS_ROLES
 from tests.store import test_contract_flows as flows
@@ -86,74 +86,74 @@ for operation, roles in {
     MAY |= {role: MAY[role] | {operation} for role in roles}
 
 
-def operations(coord: RedisCoord) -> dict[str, Callable[[], Awaitable[object]]]:
+def operations(store: RedisStore) -> dict[str, Callable[[], Awaitable[object]]]:
     lease = Lease(CLUSTER_MASTER, NODE, 1, 600)
 
     async def listen(channel: str) -> None:
-        async with coord.listen(channel):
+        async with store.listen(channel):
             pass
 
     async def scan() -> None:
-        async for _ in coord.letters.scan():
+        async for _ in store.letters.scan():
             pass
 
     async def flow() -> None:
-        await coord.flows.add(flows.HEAD, flows.joined(), 60)
-        while numbers := await flows.take(coord):
-            await coord.flows.confirm(flows.ID, numbers)
-            await coord.record_new([flows.result(number) for number in numbers])
-        assert await flows.states(coord) == ["succeeded"] * 3
-        assert await coord.flows.state(flows.ID)
-        await coord.flows.close(flows.ID, 60)
+        await store.flows.add(flows.HEAD, flows.joined(), 60)
+        while numbers := await flows.take(store):
+            await store.flows.confirm(flows.ID, numbers)
+            await store.record_new([flows.result(number) for number in numbers])
+        assert await flows.states(store) == ["succeeded"] * 3
+        assert await store.flows.state(flows.ID)
+        await store.flows.close(flows.ID, 60)
 
     return {
         "flow": flow,
-        "due_flows": lambda: coord.flows.due(1),
-        "paused": lambda: coord.members("fog:paused"),
-        "pause": lambda: coord.join("fog:paused", "work.shop"),
-        "record": lambda: coord.record(RESULT),
-        "result": lambda: coord.result("me-1"),
-        "cancel": lambda: coord.cancel(CANCELLED),
-        "cancelled": coord.cancelled,
-        "release_start": lambda: coord.release_start(AttemptStart("me-3", 0, 1, "m", 0, "n:a")),
-        "begin": lambda: coord.begin(AttemptStart("me-3", 0, 1, "m", 0), ttl_s=60),
-        "claim": lambda: coord.claim("k", "me-1", ttl_s=60),
-        "confirm": lambda: coord.confirm("k", "me-1", ttl_s=60),
-        "notify_done": lambda: coord.notify(done_channel("me-1"), "me-1"),
+        "due_flows": lambda: store.flows.due(1),
+        "paused": lambda: store.members("fog:paused"),
+        "pause": lambda: store.join("fog:paused", "work.shop"),
+        "record": lambda: store.record(RESULT),
+        "result": lambda: store.result("me-1"),
+        "cancel": lambda: store.cancel(CANCELLED),
+        "cancelled": store.cancelled,
+        "release_start": lambda: store.release_start(AttemptStart("me-3", 0, 1, "m", 0, "n:a")),
+        "begin": lambda: store.begin(AttemptStart("me-3", 0, 1, "m", 0), ttl_s=60),
+        "claim": lambda: store.claim("k", "me-1", ttl_s=60),
+        "confirm": lambda: store.confirm("k", "me-1", ttl_s=60),
+        "notify_done": lambda: store.notify(done_channel("me-1"), "me-1"),
         "listen_done": lambda: listen(done_channel("me-1")),
-        "notify_events": lambda: coord.notify(EVENTS, "{}"),
+        "notify_events": lambda: store.notify(EVENTS, "{}"),
         "listen_events": lambda: listen(EVENTS),
-        "acquire_permit": lambda: coord.limits.acquire(PERMIT),
-        "renew_permit": lambda: coord.limits.renew(PERMIT),
-        "release_permit": lambda: coord.limits.release(PERMIT, 0.0),
+        "acquire_permit": lambda: store.limits.acquire(PERMIT),
+        "renew_permit": lambda: store.limits.renew(PERMIT),
+        "release_permit": lambda: store.limits.release(PERMIT, 0.0),
         "listen_limits": lambda: listen(PERMIT.channel),
-        "put_step": lambda: coord.steps.put("me-1", "charge", "1", 60),
-        "history_append": lambda: coord.history.append(b"chunk"),
-        "history_limit": lambda: coord.history.limit(60, 1),
-        "history_read": lambda: coord.history.read(0),
-        "position": coord.letters.position,
-        "apply": lambda: coord.letters.apply(None, [LETTER], 0),
-        "mark": lambda: coord.letters.mark(FATE),
-        "get": lambda: coord.letters.get("a"),
+        "put_step": lambda: store.steps.put("me-1", "charge", "1", 60),
+        "history_append": lambda: store.history.append(b"chunk"),
+        "history_limit": lambda: store.history.limit(60, 1),
+        "history_read": lambda: store.history.read(0),
+        "position": store.letters.position,
+        "apply": lambda: store.letters.apply(None, [LETTER], 0),
+        "mark": lambda: store.letters.mark(FATE),
+        "get": lambda: store.letters.get("a"),
         "scan": scan,
-        "swap_schedule": lambda: coord.schedules.swap("shop/report", "", None),
-        "sweep": lambda: coord.letters.sweep(AT.replace(year=2027)),
-        "acquire": lambda: coord.acquire(CLUSTER_MASTER, NODE, 600),
-        "acquire_stopping": lambda: coord.acquire(CLUSTER_STOPPING, NODE, 1),
-        "renew": lambda: coord.renew(lease),
-        "holder": lambda: coord.holder(CLUSTER_MASTER),
-        "holder_stopping": lambda: coord.holder(CLUSTER_STOPPING),
-        "cluster_join": lambda: coord.join(CLUSTER_MEMBERS, NODE),
-        "cluster_members": lambda: coord.members(CLUSTER_MEMBERS),
-        "incarnation": lambda: coord.members(INCARNATION),
-        "incarnation_join": lambda: coord.join(INCARNATION, "1"),
-        "incarnation_leave": lambda: coord.leave(INCARNATION, "1"),
-        "expire_members": lambda: coord.expire_members(lease, 0),
-        "release": lambda: coord.release(lease),
-        "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, coord, NODE, 1),
-        "check_writable": coord.check_writable,
-        "beat": lambda: anyio.to_thread.run_sync(write_beat, coord, BEAT, 1),
-        "beats": coord.beats,
+        "swap_schedule": lambda: store.schedules.swap("shop/report", "", None),
+        "sweep": lambda: store.letters.sweep(AT.replace(year=2027)),
+        "acquire": lambda: store.acquire(CLUSTER_MASTER, NODE, 600),
+        "acquire_stopping": lambda: store.acquire(CLUSTER_STOPPING, NODE, 1),
+        "renew": lambda: store.renew(lease),
+        "holder": lambda: store.holder(CLUSTER_MASTER),
+        "holder_stopping": lambda: store.holder(CLUSTER_STOPPING),
+        "cluster_join": lambda: store.join(CLUSTER_MEMBERS, NODE),
+        "cluster_members": lambda: store.members(CLUSTER_MEMBERS),
+        "incarnation": lambda: store.members(INCARNATION),
+        "incarnation_join": lambda: store.join(INCARNATION, "1"),
+        "incarnation_leave": lambda: store.leave(INCARNATION, "1"),
+        "expire_members": lambda: store.expire_members(lease, 0),
+        "release": lambda: store.release(lease),
+        "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, store, NODE, 1),
+        "check_writable": store.check_writable,
+        "beat": lambda: anyio.to_thread.run_sync(write_beat, store, BEAT, 1),
+        "beats": store.beats,
     }
 
 
@@ -164,13 +164,13 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
         await raw.delete("none", *await raw.keys())
         await admin.acquire(CLUSTER_MASTER, NODE, 600)
         await admin.cancel(CANCELLED)
-    async with client(walled.url_of(role)) as coord:
-        await coord.open()
+    async with client(walled.url_of(role)) as store:
+        await store.open()
         allowed: set[str] = set()
-        for name, call in operations(coord).items():
+        for name, call in operations(store).items():
             try:
                 await call()
-            except CoordRefused:
+            except StoreRejected:
                 continue
             allowed.add(name)
         assert allowed == MAY[role]
@@ -178,9 +178,9 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
 
 async def test_a_missing_name_or_a_wrong_password_is_refused(walled: AclRedis):
     for login in ("", f":{walled.password}@", "default:x@", "operator:wrong@"):
-        async with client(f"redis://{login}127.0.0.1:{walled.port}/0") as coord:
-            with pytest.raises(CoordRefused):
-                await coord.open()
+        async with client(f"redis://{login}127.0.0.1:{walled.port}/0") as store:
+            with pytest.raises(StoreRejected):
+                await store.open()
 
 
 async def test_the_redis_admin_may_save_and_list_clients(walled: AclRedis):

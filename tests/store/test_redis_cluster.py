@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from fogactors.errors import LeaseLost
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from tests.services import RedisServer
 from tests.store.beats import write_broker_beat
 from tests.store.far import client, far, lose_the_answer
@@ -22,17 +22,17 @@ ONE, TWO = "rabbit@rabbitmq1", "rabbit@rabbitmq2"
 
 
 @pytest_asyncio.fixture
-async def coord(server: RedisServer) -> AsyncIterator[RedisCoord]:
-    async with client(server.url) as coord:
-        await coord._client.flushdb()
-        yield coord
+async def store(server: RedisServer) -> AsyncIterator[RedisStore]:
+    async with client(server.url) as store:
+        await store._client.flushdb()
+        yield store
 
 
-async def test_cluster_keys_keep_the_names_of_the_old_scheduler(coord: RedisCoord):
-    redis = coord._client
-    await coord.acquire(CLUSTER_MASTER, ONE, 90)
-    await coord.join(CLUSTER_MEMBERS, ONE)
-    write_broker_beat(coord, ONE, 90)
+async def test_cluster_keys_keep_the_names_of_the_old_scheduler(store: RedisStore):
+    redis = store._client
+    await store.acquire(CLUSTER_MASTER, ONE, 90)
+    await store.join(CLUSTER_MEMBERS, ONE)
+    write_broker_beat(store, ONE, 90)
     assert await redis.get("rabbitmq:cluster:master") == ONE.encode()
     assert await redis.smembers("rabbitmq:cluster:members") == {ONE.encode()}
     assert abs(int(await redis.get(f"rabbitmq:node:{ONE}:heartbeat")) - time.time()) < 5
@@ -41,22 +41,22 @@ async def test_cluster_keys_keep_the_names_of_the_old_scheduler(coord: RedisCoor
     assert others == {"fog:fence:rabbitmq:cluster:master"}
 
 
-async def test_a_member_whose_own_script_writes_the_heartbeat_stays(coord: RedisCoord):
-    await coord._client.sadd("rabbitmq:cluster:members", ONE, TWO)
-    await coord._client.set(f"rabbitmq:node:{ONE}:heartbeat", int(time.time()), ex=90)
-    lease = await coord.acquire(CLUSTER_MASTER, ONE, 90)
-    assert await coord.expire_members(lease, 0) == [TWO]
+async def test_a_member_whose_own_script_writes_the_heartbeat_stays(store: RedisStore):
+    await store._client.sadd("rabbitmq:cluster:members", ONE, TWO)
+    await store._client.set(f"rabbitmq:node:{ONE}:heartbeat", int(time.time()), ex=90)
+    lease = await store.acquire(CLUSTER_MASTER, ONE, 90)
+    assert await store.expire_members(lease, 0) == [TWO]
 
 
-@pytest.mark.usefixtures("coord")
+@pytest.mark.usefixtures("store")
 async def test_a_repeated_expire_members_removes_no_other_member(server: RedisServer):
-    async with far(server) as (coord, proxy):
+    async with far(server) as (store, proxy):
         for node in (ONE, TWO):
-            await coord.join(CLUSTER_MEMBERS, node)
-        await lose_the_answer(proxy, anyio.to_thread.run_sync(write_broker_beat, coord, ONE, 90))
-        lease = await coord.acquire(CLUSTER_MASTER, ONE, 90)
-        await lose_the_answer(proxy, coord.expire_members(lease, 0))
-        assert await coord.members(CLUSTER_MEMBERS) == {ONE}
-        await coord.release(lease)
+            await store.join(CLUSTER_MEMBERS, node)
+        await lose_the_answer(proxy, anyio.to_thread.run_sync(write_broker_beat, store, ONE, 90))
+        lease = await store.acquire(CLUSTER_MASTER, ONE, 90)
+        await lose_the_answer(proxy, store.expire_members(lease, 0))
+        assert await store.members(CLUSTER_MEMBERS) == {ONE}
+        await store.release(lease)
         with pytest.raises(LeaseLost):
-            await coord.expire_members(lease, 0)
+            await store.expire_members(lease, 0)

@@ -11,9 +11,9 @@ import pytest
 import redis.asyncio
 from msgspec import structs
 
-from fogactors.errors import CoordRefused, CoordUnavailable
+from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.messages import Beat, DeadLetterFate, TaskResult
-from fogactors.store.client import RedisCoord
+from fogactors.store.client import RedisStore
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import done_channel
 from tests.services import RedisServer
@@ -34,44 +34,44 @@ def result(task_id: str = "") -> TaskResult:
     return TaskResult(task_id=task_id or f"me{uuid4().hex[:6]}-1", name="t", state="succeeded", finished=AT)
 
 
-def everything(coord: RedisCoord) -> dict:
+def everything(store: RedisStore) -> dict:
     async def listen() -> None:
-        async with coord.listen("c"):
+        async with store.listen("c"):
             pass
 
     async def scan() -> None:
-        async for _ in coord.letters.scan():
+        async for _ in store.letters.scan():
             pass
 
     return {
-        "open": lambda: coord.open(30),
-        "check_writable": coord.check_writable,
-        "record": lambda: coord.record(result()),
-        "result": lambda: coord.result("me-1"),
-        "notify": lambda: coord.notify("c", "1"),
+        "open": lambda: store.open(30),
+        "check_writable": store.check_writable,
+        "record": lambda: store.record(result()),
+        "result": lambda: store.result("me-1"),
+        "notify": lambda: store.notify("c", "1"),
         "listen": listen,
-        "cancel": lambda: coord.cancel(structs.replace(result(), state="cancelled")),
-        "cancelled": coord.cancelled,
-        "claim": lambda: coord.claim(uuid4().hex, "me-1", ttl_s=1),
-        "confirm": lambda: coord.confirm(uuid4().hex, "me-1", ttl_s=1),
-        "position": coord.letters.position,
-        "apply": lambda: coord.letters.apply(None, [LETTER], 0),
-        "mark": lambda: coord.letters.mark(FATE),
-        "get": lambda: coord.letters.get("a"),
+        "cancel": lambda: store.cancel(structs.replace(result(), state="cancelled")),
+        "cancelled": store.cancelled,
+        "claim": lambda: store.claim(uuid4().hex, "me-1", ttl_s=1),
+        "confirm": lambda: store.confirm(uuid4().hex, "me-1", ttl_s=1),
+        "position": store.letters.position,
+        "apply": lambda: store.letters.apply(None, [LETTER], 0),
+        "mark": lambda: store.letters.mark(FATE),
+        "get": lambda: store.letters.get("a"),
         "scan": scan,
-        "sweep": lambda: coord.letters.sweep(AT),
-        "acquire": lambda: coord.acquire(f"l-{uuid4().hex}", "n1", 1),
-        "holder": lambda: coord.holder("l"),
-        "join": lambda: coord.join("g", "n1"),
-        "leave": lambda: coord.leave("g", "n1"),
-        "members": lambda: coord.members("g"),
-        "beat": lambda: anyio.to_thread.run_sync(write_beat, coord, BEAT, 1),
-        "beats": coord.beats,
-        "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, coord, "rabbit@n1", 1),
+        "sweep": lambda: store.letters.sweep(AT),
+        "acquire": lambda: store.acquire(f"l-{uuid4().hex}", "n1", 1),
+        "holder": lambda: store.holder("l"),
+        "join": lambda: store.join("g", "n1"),
+        "leave": lambda: store.leave("g", "n1"),
+        "members": lambda: store.members("g"),
+        "beat": lambda: anyio.to_thread.run_sync(write_beat, store, BEAT, 1),
+        "beats": store.beats,
+        "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, store, "rabbit@n1", 1),
     }
 
 
-async def all_fail(coord: RedisCoord, error: type[Exception], within_s: float) -> dict[str, str]:
+async def all_fail(store: RedisStore, error: type[Exception], within_s: float) -> dict[str, str]:
     """Call every method concurrently, and return their errors."""
     said: dict[str, str] = {}
 
@@ -83,13 +83,13 @@ async def all_fail(coord: RedisCoord, error: type[Exception], within_s: float) -
         said[name] = str(caught.value)
 
     async with anyio.create_task_group() as tasks:
-        for name, call in everything(coord).items():
+        for name, call in everything(store).items():
             tasks.start_soon(one, name, call)
     return said
 
 
-async def all_work(coord: RedisCoord) -> None:
-    for call in everything(coord).values():
+async def all_work(store: RedisStore) -> None:
+    for call in everything(store).values():
         await call()
 
 
@@ -98,21 +98,21 @@ async def all_work(coord: RedisCoord) -> None:
 
 @pytest.mark.parametrize("how", ["stall", "half_open"])
 async def test_every_method_ends_in_time_when_redis_is_silent(server: RedisServer, how: str):
-    async with far(server) as (coord, proxy):
-        await all_work(coord)
+    async with far(server) as (store, proxy):
+        await all_work(store)
         getattr(proxy, how)()
-        await all_fail(coord, CoordUnavailable, BOUND_S)
+        await all_fail(store, StoreUnavailable, BOUND_S)
         proxy.cut()
         proxy.resume()
-        await all_work(coord)
+        await all_work(store)
 
 
 async def test_more_calls_than_connections_end_in_time(server: RedisServer):
-    async with far(server) as (coord, proxy):
+    async with far(server) as (store, proxy):
         answers = []
 
         async def ask() -> None:
-            answers.append(await coord.result("me-1"))
+            answers.append(await store.result("me-1"))
 
         async with anyio.create_task_group() as tasks:
             for _ in range(300):
@@ -123,8 +123,8 @@ async def test_more_calls_than_connections_end_in_time(server: RedisServer):
         began, failed = anyio.current_time(), []
 
         async def fail() -> None:
-            with pytest.raises(CoordUnavailable):
-                await coord.result("me-1")
+            with pytest.raises(StoreUnavailable):
+                await store.result("me-1")
             failed.append(anyio.current_time() - began)
 
         async with anyio.create_task_group() as tasks:
@@ -133,33 +133,33 @@ async def test_more_calls_than_connections_end_in_time(server: RedisServer):
         assert max(failed) < BOUND_S + 0.3
         proxy.resume()
         for _ in range(40):  # no place was lost by those that gave up
-            assert await coord.result("me-1") is None
+            assert await store.result("me-1") is None
 
 
 async def test_a_call_survives_a_broken_connection(server: RedisServer):
-    async with far(server) as (coord, proxy):
+    async with far(server) as (store, proxy):
         for _ in range(3):
-            await all_work(coord)
+            await all_work(store)
             assert proxy.cut() > 0
-            await all_work(coord)
+            await all_work(store)
 
 
 async def test_a_closed_port_is_reported_at_once():
-    async with client("redis://127.0.0.1:1/0") as coord:
-        said = await all_fail(coord, CoordUnavailable, 1.0)
+    async with client("redis://127.0.0.1:1/0") as store:
+        said = await all_fail(store, StoreUnavailable, 1.0)
     assert "record a result: ConnectionError" in said["record"]
 
 
 async def test_a_cancelled_call_does_not_mix_up_answers(server: RedisServer):
-    async with far(server) as (coord, proxy):
+    async with far(server) as (store, proxy):
         ids = [f"mix{uuid4().hex[:6]}-{number}" for number in range(30)]
         for task_id in ids:
-            await coord.record(result(task_id))
+            await store.record(result(task_id))
         proxy.delay_s = 0.01
         for number, task_id in enumerate(ids):
             with anyio.move_on_after(number * 0.002):
-                await coord.result(task_id)
-            found = await coord.result(task_id)
+                await store.result(task_id)
+            found = await store.result(task_id)
             assert found is not None
             assert found.task_id == task_id
 
@@ -168,32 +168,32 @@ async def test_a_cancelled_call_does_not_mix_up_answers(server: RedisServer):
 
 
 async def test_repeated_calls_change_nothing(server: RedisServer):
-    async with far(server) as (coord, proxy), client(server.url) as other:
+    async with far(server) as (store, proxy), client(server.url) as other:
         mine = result()
 
         async with other.listen(done_channel(mine.task_id)) as notices:
-            assert await lose_the_answer(proxy, coord.record(mine)) == "recorded"
-            assert await coord.record(mine) == "recorded"
+            assert await lose_the_answer(proxy, store.record(mine)) == "recorded"
+            assert await store.record(mine) == "recorded"
             assert await other.record(result(mine.task_id)) == "recorded"  # equal: it may be the same one
             with anyio.fail_after(5):
                 assert await anext(notices) == mine.task_id
         name = f"lease-{uuid4().hex}"
-        lease = await lose_the_answer(proxy, coord.acquire(name, "n1", 30))
+        lease = await lose_the_answer(proxy, store.acquire(name, "n1", 30))
         assert lease is not None
-        assert (await coord.acquire(name, "n1", 30)).token == lease.token
-        await lose_the_answer(proxy, coord.renew(lease))
-        await coord.join("g", "n1")
-        await lose_the_answer(proxy, coord.leave("g", "n1"))
-        await lose_the_answer(proxy, coord.release(lease))
-        assert await coord.holder(name) is None
-        assert (await coord.acquire(name, "n2", 30)).token == lease.token + 1
+        assert (await store.acquire(name, "n1", 30)).token == lease.token
+        await lose_the_answer(proxy, store.renew(lease))
+        await store.join("g", "n1")
+        await lose_the_answer(proxy, store.leave("g", "n1"))
+        await lose_the_answer(proxy, store.release(lease))
+        assert await store.holder(name) is None
+        assert (await store.acquire(name, "n2", 30)).token == lease.token + 1
 
 
 # -- listening
 
 
 async def test_a_listener_survives_a_broken_connection(server: RedisServer):
-    async with far(server) as (coord, proxy), coord.listen("cut") as notices:
+    async with far(server) as (store, proxy), store.listen("cut") as notices:
         heard: list[str] = []
 
         async def listen() -> None:
@@ -207,45 +207,45 @@ async def test_a_listener_survives_a_broken_connection(server: RedisServer):
                     proxy.cut()
                     heard.clear()
                     while not heard:
-                        await coord.notify("cut", "here")
+                        await store.notify("cut", "here")
                         await anyio.sleep(0.02)
             tasks.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("how", ["stall", "half_open"])
 async def test_a_listener_on_a_dead_connection_raises(server: RedisServer, how: str):
-    async with far(server) as (coord, proxy), coord.listen("dead") as notices:
-        await coord.notify("dead", "before")
+    async with far(server) as (store, proxy), store.listen("dead") as notices:
+        await store.notify("dead", "before")
         assert await anext(notices) == "before"
         getattr(proxy, how)()
         began = anyio.current_time()
-        with pytest.raises(CoordUnavailable):
+        with pytest.raises(StoreUnavailable):
             await anext(notices)
         assert anyio.current_time() - began < 6
         proxy.cut()
         proxy.resume()
-        async with coord.listen("dead") as again:
-            await coord.notify("dead", "after")
+        async with store.listen("dead") as again:
+            await store.notify("dead", "after")
             assert await anext(again) == "after"
 
 
 async def test_a_listener_waits_as_long_as_redis_answers_pings(server: RedisServer):
-    async with far(server) as (coord, _), coord.listen("still") as notices:
+    async with far(server) as (store, _), store.listen("still") as notices:
         with anyio.move_on_after(5) as scope:
             await anext(notices)
         assert scope.cancelled_caught
-        await coord.notify("still", "now")
+        await store.notify("still", "now")
         with anyio.fail_after(10):
             assert await anext(notices) == "now"
 
 
 async def test_a_cancelled_wait_loses_no_notice(server: RedisServer):
-    async with far(server) as (coord, _), coord.listen("slow") as notices:
+    async with far(server) as (store, _), store.listen("slow") as notices:
         heard: list[str] = []
         for number in range(20):
             with anyio.move_on_after(0.01):
                 heard.append(await anext(notices))
-            await coord.notify("slow", str(number))
+            await store.notify("slow", str(number))
         with anyio.fail_after(5):
             while len(heard) < 20:
                 heard.append(await anext(notices))
@@ -256,83 +256,83 @@ async def test_a_cancelled_wait_loses_no_notice(server: RedisServer):
 
 
 async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer):
-    async with far(server) as (coord, _):
+    async with far(server) as (store, _):
         mine, name = result(), f"lease-{uuid4().hex}"
-        await coord.record(mine)
-        lease = await coord.acquire(name, "n1", 60)
+        await store.record(mine)
+        lease = await store.acquire(name, "n1", 60)
         await anyio.sleep(1.1)  # an append-only file is written to disk once a second
-        async with coord.listen("kill") as notices:
+        async with store.listen("kill") as notices:
             await server.kill9()
-            await all_fail(coord, CoordUnavailable, 1.0)
-            with anyio.fail_after(6), pytest.raises(CoordUnavailable):
+            await all_fail(store, StoreUnavailable, 1.0)
+            with anyio.fail_after(6), pytest.raises(StoreUnavailable):
                 await anext(notices)
         await server.restart()
-        assert await coord.result(mine.task_id) == mine
-        assert await coord.record(mine) == "recorded"
-        await coord.renew(lease)
-        await all_work(coord)
+        assert await store.result(mine.task_id) == mine
+        assert await store.record(mine) == "recorded"
+        await store.renew(lease)
+        await all_work(store)
 
 
 async def test_a_wrong_password_is_refused_at_once(server: RedisServer):
     for login in (":wrong@", "nobody:wrong@", ""):
-        async with client(f"redis://{login}127.0.0.1:{server.port}/0") as coord:
-            said = await all_fail(coord, CoordRefused, 1.0)
+        async with client(f"redis://{login}127.0.0.1:{server.port}/0") as store:
+            said = await all_fail(store, StoreRejected, 1.0)
             assert "Redis refuses" in said["open"]
 
 
 async def test_a_missing_permission_is_refused(server: RedisServer):
-    async with client(server.url_for("other", "secret")) as coord:
-        await coord.open()
-        calls = everything(coord)
+    async with client(server.url_for("other", "secret")) as store:
+        await store.open()
+        calls = everything(store)
         del calls["open"]
         for call in calls.values():
-            with pytest.raises(CoordRefused, match="Redis refuses"):
+            with pytest.raises(StoreRejected, match="Redis refuses"):
                 await call()
-    async with client(server.url_for("results", "secret")) as coord:
-        with pytest.raises(CoordRefused):
-            await coord.record(result())
+    async with client(server.url_for("results", "secret")) as store:
+        with pytest.raises(StoreRejected):
+            await store.record(result())
 
 
 async def test_a_full_store_refuses_writes_and_answers_reads(server: RedisServer):
-    async with far(server) as (coord, _):
+    async with far(server) as (store, _):
         mine, name = result(), f"lease-{uuid4().hex}"
-        await coord.record(mine)
-        lease = await coord.acquire(name, "n1", 60)
-        await coord._client.config_set("maxmemory", "1kb")
+        await store.record(mine)
+        lease = await store.acquire(name, "n1", 60)
+        await store._client.config_set("maxmemory", "1kb")
         try:
             writes = ("record", "cancel", "claim", "confirm", "mark", "acquire", "join", "beat", "broker_beat")
             for write in ("check_writable", *writes):
-                with pytest.raises(CoordUnavailable, match="maxmemory"):
-                    await everything(coord)[write]()
-            assert await coord.result(mine.task_id) == mine
-            assert await coord.record(mine) == "recorded"
-            await coord.renew(lease)
-            await coord.leave("g", "n1")
-            await coord.notify("c", "1")
-            await coord.release(lease)
-            assert await coord.beats() == []
+                with pytest.raises(StoreUnavailable, match="maxmemory"):
+                    await everything(store)[write]()
+            assert await store.result(mine.task_id) == mine
+            assert await store.record(mine) == "recorded"
+            await store.renew(lease)
+            await store.leave("g", "n1")
+            await store.notify("c", "1")
+            await store.release(lease)
+            assert await store.beats() == []
         finally:
-            await coord._client.config_set("maxmemory", "0")
-        await all_work(coord)
+            await store._client.config_set("maxmemory", "0")
+        await all_work(store)
 
 
 async def test_every_method_finds_the_new_master_after_a_failover(server: RedisServer):
     """The old master keeps its connections, and refuses writes as a replica."""
     new = RedisServer()
     new.password = server.password
-    async with new, far(server) as (coord, proxy):
-        writer = coord.beat_writer()
+    async with new, far(server) as (store, proxy):
+        writer = store.beat_writer()
         async with redis.asyncio.from_url(server.url) as old:
-            await all_work(coord)
+            await all_work(store)
             await anyio.to_thread.run_sync(writer.write, BEAT, 1)
             await old.replicaof("127.0.0.1", str(new.port))
             try:
-                with pytest.raises(CoordUnavailable, match="read only replica"):
-                    await coord.check_writable()
-                with pytest.raises(CoordUnavailable, match="read only replica"):
-                    await coord.record(result())
+                with pytest.raises(StoreUnavailable, match="read only replica"):
+                    await store.check_writable()
+                with pytest.raises(StoreUnavailable, match="read only replica"):
+                    await store.record(result())
                 proxy.target = ("127.0.0.1", new.port)
-                await all_work(coord)
+                await all_work(store)
                 await anyio.to_thread.run_sync(writer.write, BEAT, 1)
             finally:
                 writer.close()

@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 
 from fogactors.messages import DeadLetterFate, TaskResult
-from fogactors.store import Claim, MemoryCoord, MemoryStore, ParkedLetter, done_channel
-from fogactors.store.client import RedisCoord
+from fogactors.store import Claim, Keyspace, MemoryStore, ParkedLetter, done_channel
+from fogactors.store.client import RedisStore
 from fogactors.store.redis_letters import KEYS
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
@@ -25,39 +25,39 @@ CANCELLED = TaskResult(task_id="me-1", name="t", state="cancelled", finished=AT)
 
 
 @pytest_asyncio.fixture
-async def coord(server: RedisServer) -> AsyncIterator[RedisCoord]:
-    async with client(server.url) as coord:
-        await coord._client.flushdb()
-        yield coord
+async def store(server: RedisServer) -> AsyncIterator[RedisStore]:
+    async with client(server.url) as store:
+        await store._client.flushdb()
+        yield store
 
 
-async def ids(coord: RedisCoord) -> list[str]:
-    return [letter.id async for found in coord.letters.scan(2) for letter in found]
+async def ids(store: RedisStore) -> list[str]:
+    return [letter.id async for found in store.letters.scan(2) for letter in found]
 
 
-@pytest.mark.usefixtures("coord")
+@pytest.mark.usefixtures("store")
 async def test_repeated_scripts_return_the_same_answers(server: RedisServer):
-    async with far(server) as (coord, proxy), client(server.url) as other:
+    async with far(server) as (store, proxy), client(server.url) as other:
         async with other.listen(done_channel("me-1")) as notices:
-            assert await lose_the_answer(proxy, coord.cancel(CANCELLED)) == CANCELLED
-            await coord.notify(done_channel("me-1"), "next")
+            assert await lose_the_answer(proxy, store.cancel(CANCELLED)) == CANCELLED
+            await store.notify(done_channel("me-1"), "next")
             assert [await anext(notices), await anext(notices)] == ["me-1", "next"]
-        assert await lose_the_answer(proxy, coord.claim("k", "me-1", ttl_s=60)) == Claim("me-1", confirmed=False)
-        await lose_the_answer(proxy, coord.confirm("k", "me-1", ttl_s=60))
+        assert await lose_the_answer(proxy, store.claim("k", "me-1", ttl_s=60)) == Claim("me-1", confirmed=False)
+        await lose_the_answer(proxy, store.confirm("k", "me-1", ttl_s=60))
         assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
-        assert await lose_the_answer(proxy, coord.letters.apply(None, LETTERS, 2)) == 2
-        await lose_the_answer(proxy, coord.letters.mark(FATE))
-        assert await ids(coord) == ["a", "c"]
+        assert await lose_the_answer(proxy, store.letters.apply(None, LETTERS, 2)) == 2
+        await lose_the_answer(proxy, store.letters.mark(FATE))
+        assert await ids(store) == ["a", "c"]
 
 
-async def test_flushed_scripts_are_loaded_again(coord: RedisCoord):
-    assert await coord.letters.apply(None, LETTERS[:1], 0) == 0
-    await coord._client.script_flush()
-    assert await coord.letters.apply(0, LETTERS[1:], 2) == 2
-    await coord._client.script_flush()
-    assert len(await ids(coord)) == 3
-    await coord._client.script_flush()
-    assert await coord.cancel(CANCELLED) == CANCELLED
+async def test_flushed_scripts_are_loaded_again(store: RedisStore):
+    assert await store.letters.apply(None, LETTERS[:1], 0) == 0
+    await store._client.script_flush()
+    assert await store.letters.apply(0, LETTERS[1:], 2) == 2
+    await store._client.script_flush()
+    assert len(await ids(store)) == 3
+    await store._client.script_flush()
+    assert await store.cancel(CANCELLED) == CANCELLED
 
 
 def anything(rng: random.Random, offset: int) -> ParkedLetter | DeadLetterFate:
@@ -72,99 +72,99 @@ def anything(rng: random.Random, offset: int) -> ParkedLetter | DeadLetterFate:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_the_index_behaves_like_the_one_in_memory(coord: RedisCoord, seed: int):
-    rng, memory = random.Random(seed), MemoryCoord(MemoryStore())
+async def test_the_index_behaves_like_the_one_in_memory(store: RedisStore, seed: int):
+    rng, memory = random.Random(seed), MemoryStore(Keyspace())
     at = None
     for start in range(0, 300, 6):
         records = [anything(rng, offset) for offset in range(start, start + rng.randint(1, 6))]
-        for index in (coord.letters, memory.letters):
+        for index in (store.letters, memory.letters):
             assert await index.apply(at, records, start + 5) == start + 5
         at = start + 5
         if isinstance(fate := anything(rng, 0), DeadLetterFate):
-            for index in (coord.letters, memory.letters):
+            for index in (store.letters, memory.letters):
                 await index.mark(fate)
         if rng.random() < 0.1:
             before = AT + timedelta(seconds=rng.randrange(9))
-            assert await coord.letters.sweep(before) == await memory.letters.sweep(before)
-        assert [found async for found in coord.letters.scan()] == [found async for found in memory.letters.scan()]
+            assert await store.letters.sweep(before) == await memory.letters.sweep(before)
+        assert [found async for found in store.letters.scan()] == [found async for found in memory.letters.scan()]
 
 
 @pytest.mark.parametrize("key", KEYS)
-async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(coord: RedisCoord, key: str):
-    await coord.letters.apply(None, LETTERS, 2)
-    await coord._client.delete(key)
-    await coord._client.lpush(key, "not ours")
-    assert await coord.letters.apply(2, [], 3) is None
-    assert (await ids(coord), await coord.letters.get("a")) == ([], None)
-    assert await coord.letters.apply(None, LETTERS, 2) == 2
-    assert await ids(coord) == ["a", "b", "c"]
+async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(store: RedisStore, key: str):
+    await store.letters.apply(None, LETTERS, 2)
+    await store._client.delete(key)
+    await store._client.lpush(key, "not ours")
+    assert await store.letters.apply(2, [], 3) is None
+    assert (await ids(store), await store.letters.get("a")) == ([], None)
+    assert await store.letters.apply(None, LETTERS, 2) == 2
+    assert await ids(store) == ["a", "b", "c"]
 
 
 @pytest.mark.parametrize("read", ["position", "get", "ids", "sweep", "mark"])
-async def test_every_method_detects_a_key_of_a_foreign_type(coord: RedisCoord, read: str):
+async def test_every_method_detects_a_key_of_a_foreign_type(store: RedisStore, read: str):
     for key in KEYS:
-        await coord._client.lpush(key, "not ours")
+        await store._client.lpush(key, "not ours")
     calls = {
-        "position": coord.letters.position,
-        "get": lambda: coord.letters.get("a"),
-        "ids": lambda: ids(coord),
-        "sweep": lambda: coord.letters.sweep(AT),
-        "mark": lambda: coord.letters.mark(FATE),
+        "position": store.letters.position,
+        "get": lambda: store.letters.get("a"),
+        "ids": lambda: ids(store),
+        "sweep": lambda: store.letters.sweep(AT),
+        "mark": lambda: store.letters.mark(FATE),
     }
     assert not await calls[read]()
-    assert await coord.letters.apply(None, LETTERS, 2) == 2
+    assert await store.letters.apply(None, LETTERS, 2) == 2
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xff\x00", b"7", b"null", b"{}", b'{"id":"b"', b'[{"id":"b"}]'])
-async def test_unreadable_letters_are_skipped_and_replaced(coord: RedisCoord, junk: bytes):
-    await coord.letters.apply(None, LETTERS, 2)
-    await coord._client.hset(KEYS[0], "b", junk)
-    await coord._client.hset(KEYS[2], "a", junk)
-    await coord._client.zadd(KEYS[1], {b"\xff nobody": 1.5})
-    assert await ids(coord) == ["a", "c"]
-    assert await coord.letters.get("b") is None
-    assert await coord.letters.get("a") == LETTERS[0]
-    assert await coord.letters.apply(2, [LETTERS[1], DeadLetterFate(id="a", state="replayed", at=AT)], 4) == 4
-    assert await coord.letters.get("b") == LETTERS[1]
-    assert (await coord.letters.get("a")).state == "replayed"
+async def test_unreadable_letters_are_skipped_and_replaced(store: RedisStore, junk: bytes):
+    await store.letters.apply(None, LETTERS, 2)
+    await store._client.hset(KEYS[0], "b", junk)
+    await store._client.hset(KEYS[2], "a", junk)
+    await store._client.zadd(KEYS[1], {b"\xff nobody": 1.5})
+    assert await ids(store) == ["a", "c"]
+    assert await store.letters.get("b") is None
+    assert await store.letters.get("a") == LETTERS[0]
+    assert await store.letters.apply(2, [LETTERS[1], DeadLetterFate(id="a", state="replayed", at=AT)], 4) == 4
+    assert await store.letters.get("b") == LETTERS[1]
+    assert (await store.letters.get("a")).state == "replayed"
 
 
 @pytest.mark.parametrize("junk", ["", "x", "-1", "nan", "1e3"])
-async def test_an_invalid_position_counts_as_none(coord: RedisCoord, junk: str):
-    await coord.letters.apply(None, LETTERS, 2)
-    await coord._client.set(KEYS[4], junk)
-    assert await coord.letters.position() is None
-    assert await coord.letters.apply(2, [], 3) is None
-    assert await coord.letters.apply(None, [*LETTERS, FATE], 3) == 3
-    assert await ids(coord) == ["a", "c"]
+async def test_an_invalid_position_counts_as_none(store: RedisStore, junk: str):
+    await store.letters.apply(None, LETTERS, 2)
+    await store._client.set(KEYS[4], junk)
+    assert await store.letters.position() is None
+    assert await store.letters.apply(2, [], 3) is None
+    assert await store.letters.apply(None, [*LETTERS, FATE], 3) == 3
+    assert await ids(store) == ["a", "c"]
 
 
-async def test_foreign_values_among_cancellations_and_claims_are_ignored(coord: RedisCoord):
-    await coord._client.lpush("fog:cancelled", "not ours")
-    assert await coord.cancelled() == {}
-    assert await coord.cancel(CANCELLED) == CANCELLED
-    await coord._client.zadd("fog:cancelled", dict.fromkeys([b"\xff", b":", b"x:me-2", b"3:", b"-1:me-3"], 9e15))
-    assert await coord.cancelled() == {"me-1": 0}
+async def test_foreign_values_among_cancellations_and_claims_are_ignored(store: RedisStore):
+    await store._client.lpush("fog:cancelled", "not ours")
+    assert await store.cancelled() == {}
+    assert await store.cancel(CANCELLED) == CANCELLED
+    await store._client.zadd("fog:cancelled", dict.fromkeys([b"\xff", b":", b"x:me-2", b"3:", b"-1:me-3"], 9e15))
+    assert await store.cancelled() == {"me-1": 0}
 
-    await coord._client.lpush("fog:once:a", "not ours")
-    await coord._client.set("fog:once:b", "not ours")
+    await store._client.lpush("fog:once:a", "not ours")
+    await store._client.set("fog:once:b", "not ours")
     for key in "ab":
-        assert await coord.claim(key, "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
+        assert await store.claim(key, "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
 
 
-async def test_expired_cancellations_are_deleted(coord: RedisCoord):
-    await coord._client.zadd("fog:cancelled", {f"0:old-{n}": 1.0 for n in range(250)})
+async def test_expired_cancellations_are_deleted(store: RedisStore):
+    await store._client.zadd("fog:cancelled", {f"0:old-{n}": 1.0 for n in range(250)})
     for _ in range(3):
-        await coord.cancel(CANCELLED)
-    assert await coord._client.zrange("fog:cancelled", 0, -1) == [b"0:me-1"]
+        await store.cancel(CANCELLED)
+    assert await store._client.zrange("fog:cancelled", 0, -1) == [b"0:me-1"]
 
 
-async def test_letters_can_be_purged_while_the_store_is_full(coord: RedisCoord):
-    await coord.letters.apply(None, LETTERS, 2)
-    await coord._client.config_set("maxmemory", "1kb")
+async def test_letters_can_be_purged_while_the_store_is_full(store: RedisStore):
+    await store.letters.apply(None, LETTERS, 2)
+    await store._client.config_set("maxmemory", "1kb")
     try:
-        await coord.letters.mark(FATE)
+        await store.letters.mark(FATE)
     finally:
-        await coord._client.config_set("maxmemory", "0")
-    assert await ids(coord) == ["a", "c"]
-    assert await coord.letters.sweep(datetime.now(UTC)) == 2
+        await store._client.config_set("maxmemory", "0")
+    assert await ids(store) == ["a", "c"]
+    assert await store.letters.sweep(datetime.now(UTC)) == 2

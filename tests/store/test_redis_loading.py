@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.errors import CoordUnavailable
+from fogactors.errors import StoreUnavailable
 from fogactors.messages import TaskResult
 from tests.store.answering import Answering
 from tests.store.far import client
@@ -23,12 +23,12 @@ def loading(command: bytes) -> bytes:
 
 
 async def test_a_redis_that_is_loading_is_unavailable():
-    async with Answering.open(loading) as redis, client(f"redis://u:p@127.0.0.1:{redis.port}/0") as coord:
+    async with Answering.open(loading) as redis, client(f"redis://u:p@127.0.0.1:{redis.port}/0") as store:
         for call in (
-            coord.open(5),
-            coord.holder("lease"),
-            coord.acquire("lease", "n1", 1),
-            coord.record(TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)),
+            store.open(5),
+            store.holder("lease"),
+            store.acquire("lease", "n1", 1),
+            store.record(TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)),
         ):
-            with pytest.raises(CoordUnavailable, match="is loading"):
+            with pytest.raises(StoreUnavailable, match="is loading"):
                 await call

@@ -29,14 +29,14 @@ async def test_writes_of_scripts_survive_a_restart() -> None:
     except ServiceUnavailable as error:
         skip_or_fail(error)
     try:
-        async with client(server.url_of("executor")) as coord:
+        async with client(server.url_of("executor")) as store:
             for each in results:
-                assert await coord.begin(AttemptStart(each.task_id, 0, 1, "mark", 0), ttl_s=60)
-                await coord.record(each)
+                assert await store.begin(AttemptStart(each.task_id, 0, 1, "mark", 0), ttl_s=60)
+                await store.record(each)
         await server.kill9()
         await server.start()
-        async with client(server.url_of("executor")) as coord:
-            assert [await coord.result(each.task_id) for each in results] == results
+        async with client(server.url_of("executor")) as store:
+            assert [await store.result(each.task_id) for each in results] == results
         assert "NOPERM" not in server.log_path.read_text()
     finally:
         with anyio.CancelScope(shield=True):

@@ -6,7 +6,7 @@ without hooks in the production code. (After the fail points of FreeBSD and TiKV
 
     plan = crash_at(1, "before", name="delivery.ack")
     process = Mortal(plan, kill=lambda: system.kill("tier-executor-light"))
-    async with fog(roles=("tier-executor",), wrap_bus=process.bus, wrap_coord=process.coord) as system:
+    async with fog(roles=("tier-executor",), wrap_bus=process.bus, wrap_store=process.store) as system:
         handle = await system.submit(charge, "order-1")
         assert await handle.result(timeout=5) == "charged"  # before or after the crash
 
@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, cast
 
 from fogactors.bus import Bus, Delivery
-from fogactors.errors import BusUnavailable, CoordUnavailable
-from fogactors.store import Coord
+from fogactors.errors import BusUnavailable, StoreUnavailable
+from fogactors.store import Store
 
 When = Literal["before", "after"]
 """`before`: the call did not happen. `after`: it took effect, but its caller did not get the answer."""
@@ -34,7 +34,7 @@ class Call:
     """A call to the broker or the store.
 
     `number` counts the calls of the process from 1, across crashes. `name` is `bus.publish`, `delivery.ack`,
-    `coord.record`, `letters.apply`, or the name given to `point`.
+    `store.record`, `letters.apply`, or the name given to `point`.
     """
 
     number: int
@@ -75,9 +75,9 @@ class _Life:
 
 
 class Mortal:
-    """A process that crashes by a plan. `bus` and `coord` wrap its clients.
+    """A process that crashes by a plan. `bus` and `store` wrap its clients.
 
-    After a crash no call reaches the broker or the store: it raises `BusUnavailable` or `CoordUnavailable`, and
+    After a crash no call reaches the broker or the store: it raises `BusUnavailable` or `StoreUnavailable`, and
     settling does nothing. The process lives again when it opens its bus again, as its link does after a restart.
 
     Args:
@@ -102,8 +102,8 @@ class Mortal:
         del name
         return cast("Bus", _MortalBus("bus", bus, self))
 
-    def coord(self, coord: Coord) -> Coord:
-        return cast("Coord", _MortalCoord("coord", coord, self))
+    def store(self, store: Store) -> Store:
+        return cast("Store", _MortalStore("store", store, self))
 
     async def point(self, name: str) -> None:
         """Add a crash point, such as the middle of a task. Raises `BusUnavailable` in a dead process."""
@@ -147,8 +147,8 @@ class Mortal:
 
 def _gone(name: str) -> None:
     kind, _, method = name.partition(".")
-    if kind in ("coord", "letters", "schedules", "flows"):
-        raise CoordUnavailable(f"{name}: the process is dead")
+    if kind in ("store", "letters", "schedules", "flows"):
+        raise StoreUnavailable(f"{name}: the process is dead")
     if kind == "bus" and method != "close":
         raise BusUnavailable(f"{name}: the process is dead")
 
@@ -202,15 +202,15 @@ class _MortalBus(_Hooked):
         return _Hooked("consumer", consumer, self._mortal, life)
 
 
-class _MortalCoord(_Hooked):
+class _MortalStore(_Hooked):
     @property
     def schedules(self) -> Any:
-        return _Hooked("schedules", cast("Coord", self._target).schedules, self._mortal)
+        return _Hooked("schedules", cast("Store", self._target).schedules, self._mortal)
 
     @property
     def flows(self) -> Any:
-        return _Hooked("flows", cast("Coord", self._target).flows, self._mortal)
+        return _Hooked("flows", cast("Store", self._target).flows, self._mortal)
 
     @property
     def letters(self) -> Any:
-        return _Hooked("letters", cast("Coord", self._target).letters, self._mortal)
+        return _Hooked("letters", cast("Store", self._target).letters, self._mortal)

@@ -15,7 +15,7 @@ def client_options(stack: Stack) -> list[str]:
     """Of `docker run`: where the servers are, and who we are."""
     environment = {
         "FOGACTORS_BUS__URL": "amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog",
-        "FOGACTORS_COORD__URL": "redis://redis:6379/0",
+        "FOGACTORS_STORE__URL": "redis://redis:6379/0",
         "FOGACTORS_NODE__USER": "submitter",
         "FOGACTORS_USERS__SUBMITTER__PASSWORD": stack.passwords["submitter"],
     }

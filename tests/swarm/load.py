@@ -20,10 +20,10 @@ from typing import Any
 import anyio
 
 from fogactors.config.settings import Settings, load
-from fogactors.errors import BusError, CoordError, FogError
+from fogactors.errors import BusError, FogError, StoreError
 from fogactors.messages import PRIORITIES
 from fogactors.runtime.program import Program
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.topology import task_queue
@@ -129,8 +129,8 @@ class Load:
 class Check:
     """Reads what became of tasks, until each is accounted for."""
 
-    def __init__(self, coord: Coord) -> None:
-        self._coord = coord
+    def __init__(self, store: Store) -> None:
+        self._store = store
         self.ends: dict[str, str] = {}
         self.dead: set[str] = set()
         self.waits: dict[str, float] = {}
@@ -142,9 +142,9 @@ class Check:
         while open_entries := [e for e in entries if e.id not in self.ends and e.id not in self.dead]:
             try:
                 await self._read_ends(open_entries, len(entries) if look_at_all else IN_A_ROW)
-                async for letters in self._coord.letters.scan():
+                async for letters in self._store.letters.scan():
                     self.dead.update(letter.task_id for letter in letters if letter.task_id is not None)
-            except* CoordError:
+            except* StoreError:
                 pass  # away: what is there is read when it is back
             known = len(self.ends) + len(self.dead)
             look_at_all = known == before
@@ -163,7 +163,7 @@ class Check:
         async def reader(ids: list[str]) -> None:
             missed = 0
             for task_id in ids:
-                result = await self._coord.result(task_id)
+                result = await self._store.result(task_id)
                 if result is None:
                     missed += 1
                     if missed == in_a_row:
@@ -182,7 +182,7 @@ class Check:
 async def run(
     folder: Path,
     submitter: Submitter,
-    coord: Coord,
+    store: Store,
     tiers: tuple[str, ...],
     rate: float,
     settle: float,
@@ -195,7 +195,7 @@ async def run(
     await work.run()
     published_s = time.time() - began
     entries = read(folder / "ledger")
-    check = Check(coord)
+    check = Check(store)
     await check.settle(entries, settle)
     account = balance(entries, check.ends, check.dead)
     waits: dict[str, list[float]] = {}
@@ -225,12 +225,12 @@ def write_json(path: Path, value: object) -> None:
 
 async def _main(options: argparse.Namespace, settings: Settings) -> None:
     async with Program.start(settings, (), needs=("submitter",)) as program, program.submitter() as submitter:
-        coord = program.services.coord("check")
+        store = program.services.store("check")
         try:
             tiers = program.context.tiers.names
-            await run(options.folder, submitter, coord, tiers, options.rate, options.settle, again=options.again)
+            await run(options.folder, submitter, store, tiers, options.rate, options.settle, again=options.again)
         finally:
-            await coord.close()
+            await store.close()
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@ from collections.abc import Iterator
 import pytest
 
 from fogactors.roles.dlq import reaper as dlq_reaper
-from fogactors.store import breaker as store
+from fogactors.store import breaker
 from fogactors.tasks.client import submitter as client
 from fogactors.tasks.executor import actor, cancellations, loader
 from tests.tasks import fog_tasks
@@ -14,8 +14,8 @@ def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten waits of a second, which only make the tests slow."""
     monkeypatch.setattr(client, "POLL_S", 0.1)
     monkeypatch.setattr(dlq_reaper, "LATER_S", 0.1)
-    monkeypatch.setattr(store, "COORD_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(store, "ASK_AGAIN_S", 0.1)
+    monkeypatch.setattr(breaker, "STORE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(breaker, "ASK_AGAIN_S", 0.1)
     monkeypatch.setattr(cancellations, "LOAD_TIMEOUT_S", 0.2)
     monkeypatch.setattr(loader, "LOAD_TIMEOUT_S", 0.2)
     monkeypatch.setattr(loader, "LOAD_ALL_S", 0.2)

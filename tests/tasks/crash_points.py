@@ -21,10 +21,10 @@ import anyio
 
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.core import ActorSystem, Events
-from fogactors.errors import CoordUnavailable
+from fogactors.errors import StoreUnavailable
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles import ROLES, RoleContext
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -118,7 +118,7 @@ class Schedule:
         return cls(chosen, crashes, seed)
 
 
-class Store(MemoryStore):
+class RecordingKeyspace(Keyspace):
     """A store that counts the results that were written. It notifies of each of them, and of no other."""
 
     def __init__(self) -> None:
@@ -134,16 +134,16 @@ class Store(MemoryStore):
 class Partitioned:
     """A store that is unavailable while `World.cut` says so."""
 
-    def __init__(self, coord: MemoryCoord, world: World) -> None:
-        self._coord = coord
+    def __init__(self, store: MemoryStore, world: World) -> None:
+        self._store = store
         self._world = world
 
     def __getattr__(self, name: str) -> Any:
-        method = getattr(self._coord, name)
+        method = getattr(self._store, name)
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             if self._world.cut:
-                raise CoordUnavailable("cut off")
+                raise StoreUnavailable("cut off")
             return await method(*args, **kwargs)
 
         return call if inspect.iscoroutinefunction(method) else method
@@ -169,7 +169,7 @@ class World:
         self.cut = self.was_cut = False
         """Whether the store cannot be reached, and ever could not."""
         self.stop: dict[str, anyio.Event] = {}
-        self.store: Store
+        self.store: RecordingKeyspace
         self.broker: MemoryBroker
         self.bus: MemoryBus
         self._rng = random.Random(schedule.seed)
@@ -182,7 +182,7 @@ class World:
     @asynccontextmanager
     async def open(self) -> AsyncGenerator[None]:
         """Open the world with one process in each role."""
-        self.store = Store()
+        self.store = RecordingKeyspace()
         async with MemoryBroker() as self.broker, anyio.create_task_group() as tasks:
             self.broker.declare(topology())
             self.bus = MemoryBus(self.broker, name="operator", max_body=4 * MAX_BODY)
@@ -253,8 +253,8 @@ class World:
                     names.append(name)
                     return process.bus(name, MemoryBus(self.broker, name=name, max_body=MAX_BODY))
 
-                coord = process.coord(Partitioned(MemoryCoord(self.store), self))  # type: ignore[arg-type]
-                context = context_of(coord, make_bus, now=self.now, dlq=self.dlq)
+                store = process.store(Partitioned(MemoryStore(self.store), self))  # type: ignore[arg-type]
+                context = context_of(store, make_bus, now=self.now, dlq=self.dlq)
                 await self._live(role, context)
 
     async def _live(self, role: str, context: RoleContext) -> None:
@@ -283,14 +283,14 @@ def topology() -> Topology:
     return replace(whole, queues=tuple(map(limited, whole.queues)))
 
 
-def context_of(coord: Any, make_bus: Callable[[str], Any], *, now: Callable[[], datetime], **more: Any) -> RoleContext:
+def context_of(store: Any, make_bus: Callable[[str], Any], *, now: Callable[[], datetime], **more: Any) -> RoleContext:
     """Return the context of a process that runs `crash_tasks` in the tier `light`."""
     settings: dict[str, Any] = {"drain_s": 1.0, "now": now}
     return RoleContext(
         node="node",
         tiers=TIERS,
         registry=crash_tasks.registry,
-        coord=coord,
+        store=store,
         make_bus=make_bus,
         make_pool=ProcessPool,
         executor=lambda tier: ExecutorConfig(node="node", tier=tier, unknown_for_s=2.0, **settings),

@@ -10,7 +10,7 @@ import msgspec
 
 from fogactors.bus import Message
 from fogactors.core import ActorExited
-from fogactors.errors import CoordRefused
+from fogactors.errors import StoreRejected
 from fogactors.messages import Task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
@@ -46,14 +46,14 @@ async def nothing_in_hand(system):
 class Hanging:
     """A store whose named methods never answer while `hangs` is true."""
 
-    def __init__(self, coord, *names):
-        self._coord = coord
+    def __init__(self, store, *names):
+        self._store = store
         self._names = names
         self.hangs = True
         self.asked = 0
 
     def __getattr__(self, name: str) -> Any:
-        method = getattr(self._coord, name)
+        method = getattr(self._store, name)
         if name not in self._names:
             return method
 
@@ -69,18 +69,18 @@ class Hanging:
 class Refusing:
     """A store that refuses the named methods while `refuses` is true."""
 
-    def __init__(self, coord, *names):
-        self._coord = coord
+    def __init__(self, store, *names):
+        self._store = store
         self._names = names
         self.refuses = True
         self.asked = 0
 
     def __getattr__(self, name: str) -> Any:
         if name not in self._names or not self.refuses:
-            return getattr(self._coord, name)
+            return getattr(self._store, name)
 
         async def refuse(*args, **kwargs):
             self.asked += 1
-            raise CoordRefused("no permission")
+            raise StoreRejected("no permission")
 
         return refuse

@@ -10,12 +10,12 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
-from fogactors.errors import BusUnavailable, CoordRefused, CoordUnavailable, TaskCancelled
+from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
 from fogactors.messages import DeadLetterFate, TaskResult
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.client.tracker import THREAD, Cancellation, Tracker, Whereabouts
+from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
 from fogactors.tasks.events import TaskEnded, TaskStarted
 from fogactors.testing import eventually
 from fogactors.wire import fog_topology
@@ -45,10 +45,10 @@ class alone:  # noqa: N801
     async def __aenter__(self):
         self.broker = await MemoryBroker().__aenter__()
         self.broker.declare(fog_topology())
-        self.bus, self.store = MemoryBus(self.broker), MemoryStore()
+        self.bus, self.store = MemoryBus(self.broker), Keyspace()
         await self.bus.open()
-        self.coord = MemoryCoord(self.store)
-        self.tracker = Tracker(self.bus, self.coord, now=lambda: NOW)
+        self.store_client = MemoryStore(self.store)
+        self.tracker = Tracker(self.bus, self.store_client, now=lambda: NOW)
         return self
 
     async def __aexit__(self, *error):
@@ -58,14 +58,14 @@ class alone:  # noqa: N801
         result = TaskResult(
             task_id="a-1", name="t", state=state, generation=generation, worker=WORKER, attempts=2, finished=NOW
         )
-        await self.coord.record(result)
+        await self.store_client.record(result)
 
     async def replay(self, **fields):
         """Replay the dead letter of the first generation."""
-        if await self.coord.letters.get("a-1") is None:
+        if await self.store_client.letters.get("a-1") is None:
             letter = ParkedLetter(id="a-1", task_id="a-1", offset=0, reason="failed", first=NOW, last=NOW)
-            assert await self.coord.letters.apply(None, [letter], 0) == 0
-        await self.coord.letters.mark(DeadLetterFate(id="a-1", state="replayed", at=NOW, **fields))
+            assert await self.store_client.letters.apply(None, [letter], 0) == 0
+        await self.store_client.letters.mark(DeadLetterFate(id="a-1", state="replayed", at=NOW, **fields))
 
 
 # -- cancel
@@ -144,7 +144,7 @@ async def test_cancelling_an_ended_task_keeps_its_result():
 
 async def test_a_closed_submitter_stops_listening():
     async with listening() as system:
-        async with Submitter(system.bus, MemoryCoord(system.store), system.tiers) as submitter:
+        async with Submitter(system.bus, MemoryStore(system.store), system.tiers) as submitter:
             await submitter.where("a-1")
         assert [d.consumers for name, d in system.broker.depths().items() if name.startswith("ctl.guest.order.")] == [0]
 
@@ -154,7 +154,7 @@ async def test_a_second_cancel_returns_the_same_answer():
         answers = [await it.tracker.cancel("a-1", wait_s=0.01) for _ in range(2)]
         assert answers[0] == answers[1]
         assert answers[0].state == "cancelled"
-        assert await it.coord.cancelled() == {"a-1": 0}
+        assert await it.store_client.cancelled() == {"a-1": 0}
 
 
 async def test_a_cancelled_task_without_a_name_has_a_readable_error():
@@ -170,8 +170,8 @@ async def test_cancelling_a_replay_cancels_its_generation():
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == "it had already failed"
         await it.replay()
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).state == "cancelled"
-        assert await it.coord.cancelled() == {"a-1": 1}
-        assert (await it.coord.result("a-1")).generation == 1
+        assert await it.store_client.cancelled() == {"a-1": 1}
+        assert (await it.store_client.result("a-1")).generation == 1
 
 
 @pytest.mark.parametrize("ended", ["failed", "cancelled"])
@@ -181,7 +181,7 @@ async def test_a_replay_is_cancelled_after_the_earlier_result_has_expired(ended)
         await it.replay()
         it.store.expire_now("results")
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).state == "cancelled"
-        assert await it.coord.cancelled() == {"a-1": 1}
+        assert await it.store_client.cancelled() == {"a-1": 1}
 
 
 @pytest.mark.parametrize("kept", [True, False], ids=["with its record", "without"])
@@ -194,7 +194,7 @@ async def test_a_second_replay_is_found_and_cancelled(kept):
             it.store.expire_now("results")
         assert (await it.tracker.where("a-1", wait_s=0.01)).state == "queued or unknown"
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).state == "cancelled"
-        assert await it.coord.cancelled() == {"a-1": 2}
+        assert await it.store_client.cancelled() == {"a-1": 2}
 
 
 async def test_cancelling_an_ended_replay_keeps_its_result():
@@ -202,20 +202,22 @@ async def test_cancelling_an_ended_replay_keeps_its_result():
         await it.replay()
         await it.record("succeeded", generation=1)
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == "it had already succeeded"
-        assert await it.coord.cancelled() == {}
+        assert await it.store_client.cancelled() == {}
 
 
 async def test_executors_are_told_although_the_store_refuses():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        tracker = Tracker(system.bus, Refusing(MemoryCoord(system.store), "cancel", "result"))
+        tracker = Tracker(system.bus, Refusing(MemoryStore(system.store), "cancel", "result"))
         found = await tracker.where(handle.id)
         assert (found.state, found.since) == ("running", started.at)
-        with pytest.raises(CoordRefused, match=rf"^{handle.id} is not recorded as .*: no permission; {WORKER} had it"):
+        with pytest.raises(StoreRejected, match=rf"^{handle.id} is not recorded as .*: no permission; {WORKER} had it"):
             await tracker.cancel(handle.id)
         await system.wait_idle()
-        with pytest.raises(CoordRefused, match=rf"^no executor has {handle.id}, and its record cannot be read: no per"):
+        with pytest.raises(
+            StoreRejected, match=rf"^no executor has {handle.id}, and its record cannot be read: no per"
+        ):
             await tracker.where(handle.id, wait_s=0.01)
         await tracker.close()
 
@@ -225,10 +227,10 @@ async def test_without_the_store_a_cancel_tells_the_executors_and_raises():
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         system.store.away = True
-        with pytest.raises(CoordUnavailable) as away:
+        with pytest.raises(StoreUnavailable) as away:
             await handle.cancel()
         assert str(away.value) == (
-            f"{handle.id} is not recorded as cancelled: the coordination store cannot be reached; "
+            f"{handle.id} is not recorded as cancelled: the store cannot be reached; "
             f"{WORKER} had it running and was told; cancel it again"
         )
         await system.wait_idle()
@@ -239,14 +241,14 @@ async def test_without_the_broker_a_cancel_is_stored_and_raises():
         await it.bus.close()
         with anyio.fail_after(4), pytest.raises(BusUnavailable, match=r"^a-1 is recorded as cancelled, but the exec"):
             await it.tracker.cancel("a-1")
-        assert (await it.coord.result("a-1")).state == "cancelled"
+        assert (await it.store_client.result("a-1")).state == "cancelled"
 
 
 async def test_without_store_and_broker_a_cancel_says_that_nothing_was_done():
     async with alone() as it:
         await it.bus.close()
         it.store.away = True
-        with pytest.raises(CoordUnavailable, match=r"not recorded .*; the executors could not be told either .*again$"):
+        with pytest.raises(StoreUnavailable, match=r"not recorded .*; the executors could not be told either .*again$"):
             await it.tracker.cancel("a-1")
 
 
@@ -259,7 +261,7 @@ async def test_the_status_names_the_worker_the_start_and_the_attempt():
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         with anyio.fail_after(0.9):
             found = await handle.status()
-        assert found == Whereabouts(
+        assert found == TaskStatus(
             task_id=handle.id, state="running", name=tasks.hold.name, worker=WORKER, attempts=1, since=started.at
         )
         tasks.gate("a").set()
@@ -286,7 +288,7 @@ async def test_the_status_finds_a_task_in_the_run_queue():
 
 async def test_a_task_that_no_worker_has_is_queued_or_unknown():
     async with alone() as it:
-        assert await it.tracker.where("a-1", wait_s=0.01) == Whereabouts(task_id="a-1", state="queued or unknown")
+        assert await it.tracker.where("a-1", wait_s=0.01) == TaskStatus(task_id="a-1", state="queued or unknown")
 
 
 async def test_a_queued_replay_is_not_reported_as_failed():
@@ -305,7 +307,7 @@ async def test_without_the_store_the_status_comes_from_the_executors():
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         system.store.away = True
         assert (await handle.status()).state == "running"
-        with pytest.raises(CoordUnavailable, match="no executor has a-1, and its record cannot be read"):
+        with pytest.raises(StoreUnavailable, match="no executor has a-1, and its record cannot be read"):
             await system.submitter._tracker.where("a-1", wait_s=0.01)
         system.store.away = False
         tasks.gate("a").set()

@@ -18,7 +18,7 @@ from tests.tasks.crash_scenes import SCENES, Play
 
 pytestmark = pytest.mark.system
 
-SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "coord.cancelled", "letters.position"}
+SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "store.cancelled", "letters.position"}
 """The same in every scene, so that to die there in one of them is enough."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")
 """What is played with others. That one's refusals would meet their letters too."""
@@ -107,7 +107,7 @@ def test_a_schedule_is_reproducible():
 @pytest.mark.parametrize("number", [1, 2])
 async def test_a_process_of_the_kit_crashes_at_a_call_and_restarts(number, when, redelivered):
     process = Mortal(crash_at(number, when, name="delivery.ack"), kill=lambda: system.kill("tier-executor-light"))
-    options = {"wrap_bus": process.bus, "wrap_coord": process.coord, "roles": ("tier-executor",)}
+    options = {"wrap_bus": process.bus, "wrap_store": process.store, "roles": ("tier-executor",)}
     async with fog(registry=fog_tasks.registry, **options) as system:
         for name in ("a", "b"):
             assert await (await system.submit(fog_tasks.note, name)).result(5) == name

@@ -7,11 +7,11 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.config.settings import Settings
-from fogactors.errors import ChildCrashed, CoordUnavailable
+from fogactors.errors import ChildCrashed, StoreUnavailable
 from fogactors.journal import Journal
 from fogactors.messages import Task
 from fogactors.runtime.program import Program
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
 from fogactors.wire.topology import DLX
@@ -26,7 +26,7 @@ AT = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 async def records(store):
-    return [record for chunk in await chunks_in(MemoryCoord(store)) for record in records_of(chunk)]
+    return [record for chunk in await chunks_in(MemoryStore(store)) for record in records_of(chunk)]
 
 
 def add(writer, id_, args=b"{}"):
@@ -36,7 +36,7 @@ def add(writer, id_, args=b"{}"):
 async def test_each_attempt_has_a_record_with_its_worker_and_traceback():
     async with fog(history=True) as system:
         system.fail_next(fog_tasks.flaky, ChildCrashed("killed"))
-        async with Submitter(system.bus, MemoryCoord(system.store), system.tiers, history=True) as submitter:
+        async with Submitter(system.bus, MemoryStore(system.store), system.tiers, history=True) as submitter:
             await (await submitter.submit(fog_tasks.flaky, "a", 1)).result(timeout=10)
     found = {each.state: each for each in await records(system.store) if each.state != "running"}
     assert {state: each.attempt for state, each in found.items()} == {
@@ -63,12 +63,12 @@ async def test_a_long_task_is_in_the_history_while_it_runs():
 
 
 async def test_the_newest_records_wait_for_an_unavailable_store():
-    store = MemoryStore()
-    writer, count = HistoryWriter(MemoryCoord(store)), 2 * UNWRITTEN_BYTES // JSON_BYTES
+    store = Keyspace()
+    writer, count = HistoryWriter(MemoryStore(store)), 2 * UNWRITTEN_BYTES // JSON_BYTES
     for number in range(count):
         add(writer, str(number), b"1" * 2 * JSON_BYTES)
     store.away = True
-    with pytest.raises(CoordUnavailable):
+    with pytest.raises(StoreUnavailable):
         await writer.write()
     store.away = False
     await writer.write()
@@ -78,8 +78,8 @@ async def test_the_newest_records_wait_for_an_unavailable_store():
 
 
 async def test_a_record_that_cannot_be_encoded_does_not_affect_others():
-    store = MemoryStore()
-    writer = HistoryWriter(MemoryCoord(store))
+    store = Keyspace()
+    writer = HistoryWriter(MemoryStore(store))
     for id_ in ("a", "\ud800", "b"):
         add(writer, id_)
     await writer.write()
@@ -89,21 +89,21 @@ async def test_a_record_that_cannot_be_encoded_does_not_affect_others():
 async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp_path):
     for chunk, kept in ((b"a", [b"a"]), (b"b", [b"a", b"b"]), (b"c", [b"b", b"c"])):
         async with Journal.open(tmp_path, sync="normal") as journal:
-            store = MemoryStore()
-            store.keep(journal)
-            coord = MemoryCoord(store)
-            await coord.history.limit(60, 500)
-            await coord.history.append(chunk)
-            assert await chunks_in(coord) == kept
+            keyspace = Keyspace()
+            keyspace.keep(journal)
+            store = MemoryStore(keyspace)
+            await store.history.limit(60, 500)
+            await store.history.append(chunk)
+            assert await chunks_in(store) == kept
 
 
 async def test_the_reaper_sets_the_limits():
     async with Program.start(Settings(history=HistoryConfig(max_mb=1)), ("dlq-reaper",), is_reached=True) as program:
         for _ in range(10):
-            await program.context.coord.history.append(bytes(200_000))
+            await program.context.store.history.append(bytes(200_000))
 
         async def is_trimmed():
-            return len(await chunks_in(program.context.coord)) == 5
+            return len(await chunks_in(program.context.store)) == 5
 
         await until(is_trimmed, "a history of 1 MiB")
 
@@ -113,5 +113,5 @@ async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
         bus = program.context.make_bus("test")
         await bus.open()
         await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))
-        await until(lambda: len(program.services.store.letters) == 1, "the dead letter")
-    assert [(each.id, each.state) for each in await records(program.services.store)] == [("foreign-1", "failed")]
+        await until(lambda: len(program.services.keyspace.letters) == 1, "the dead letter")
+    assert [(each.id, each.state) for each in await records(program.services.keyspace)] == [("foreign-1", "failed")]

@@ -14,7 +14,7 @@ from playwright.async_api import async_playwright, expect
 from fogactors.config.settings import Settings
 from fogactors.runtime.program import tiers_of
 from fogactors.tasks.client.submitter import Submitter
-from tests.integration.fog import DEADLINE_S, connected, store, until
+from tests.integration.fog import DEADLINE_S, connected, open_store, until
 from tests.integration.page import free_port
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools
@@ -49,9 +49,9 @@ async def start_worker(fog, *words, **settings):
 async def shopping(services):
     """Provide a submitter of the shop's tasks."""
     async with (
-        store(services) as coord,
+        open_store(services) as store,
         connected(services) as bus,
-        Submitter(bus, coord, tiers_of(Settings()), routes=shop.routes(Settings()), history=True) as submitter,
+        Submitter(bus, store, tiers_of(Settings()), routes=shop.routes(Settings()), history=True) as submitter,
     ):
         yield submitter
 

@@ -26,7 +26,7 @@ from fogactors.tasks.history import HistoryWriter
 from fogactors.web.actions import ACTIONS
 from fogactors.wire import encode
 from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
-from tests.integration.fog import Fog, Services, store
+from tests.integration.fog import Fog, Services, open_store
 from tests.integration.page import free_port
 from tests.integration.tls import make_authority, make_certificate
 from tests.store.beats import write_beat
@@ -192,8 +192,8 @@ async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up,
 async def test_an_event_of_a_sentinel_is_on_the_page_of_the_cluster(up, operator):
     await operator.sees("/cluster", "the broker is available")
     change = ClusterChange(what="node_down", on=True, node="rabbit@a", seen_by="rabbit@b", at=datetime.now(UTC))
-    async with store(up.services) as coord:
-        await coord.notify(EVENTS_CHANNEL, encode(change).decode())
+    async with open_store(up.services) as store:
+        await store.notify(EVENTS_CHANNEL, encode(change).decode())
     await operator.sees("/cluster", "rabbit@a: node down began, seen by rabbit@b")
 
 
@@ -355,10 +355,10 @@ async def test_hostile_names_and_arguments_are_shown_as_text(up, operator):
         await bus.publish(TASK_QUEUES, "work.shop", Message(encode(task)))
         await bus.publish(TASK_QUEUES, "work.shop", Message(b"\xff" + EVIL.encode(), message_id="garbage"))
         (raises,) = await up.submit(shop.refund, EVIL)
-        async with store(up.services) as coord:
-            now, history = coord.clock.now(), HistoryWriter(coord, f"{EVIL}/{EVIL}")
-            write_beat(coord, Beat(node=EVIL, role=EVIL, at=now, clock_skew_s=99), 60)
-            await coord.history.append(b"\xc1 no chunk")
+        async with open_store(up.services) as store:
+            now, history = store.clock.now(), HistoryWriter(store, f"{EVIL}/{EVIL}")
+            write_beat(store, Beat(node=EVIL, role=EVIL, at=now, clock_skew_s=99), 60)
+            await store.history.append(b"\xc1 no chunk")
             history.add(task, EVIL, "retrying", now, now)
             await history.write()
         singles = [f"/{page}?id={quote(id_)}" for page in ("task", "letter") for id_ in (EVIL, raises)]

@@ -9,7 +9,7 @@ import anyio
 
 from fogactors.bus.base import Bus
 from fogactors.core import Actor
-from fogactors.errors import CoordError
+from fogactors.errors import StoreError
 from fogactors.roles.base import RoleContext
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
@@ -24,11 +24,11 @@ class FlowRepairer(Actor[None]):
     """The actor that advances all due flows. Several of them may run."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None) -> None:
-        self._coord = context.coord
+        self._store = context.store
         self._bus = bus
         self._advancer = Advancer(
             bus,
-            context.coord,
+            context.store,
             context.now,
             context.executor(context.tiers.lightest.name).result_ttl_s,
             f"{context.node}/dlq-reaper",
@@ -53,6 +53,6 @@ class FlowRepairer(Actor[None]):
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
             return []  # a publish would wait for the link, which waits for this actor to end
-        with anyio.move_on_after(REPAIR_S), suppress(CoordError):  # the heartbeat reports an unavailable store
-            return await self._coord.flows.due(AT_ONCE)
+        with anyio.move_on_after(REPAIR_S), suppress(StoreError):  # the heartbeat reports an unavailable store
+            return await self._store.flows.due(AT_ONCE)
         return []

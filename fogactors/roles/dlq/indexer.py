@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
-from fogactors.errors import ActorError, BusError, CoordError, CoordUnavailable
+from fogactors.errors import ActorError, BusError, StoreError, StoreUnavailable
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles.base import RoleContext
 from fogactors.store.dlq import ParkedLetter
@@ -33,7 +33,7 @@ LOOK_S: Final = 2.0
 """Seconds between two questions for the index's position, and between two tries while it is unavailable."""
 PROOF_S: Final = 5.0
 """Seconds for which the stream may take to deliver the record at the index's position."""
-COORD_TIMEOUT_S: Final = 2.0
+STORE_TIMEOUT_S: Final = 2.0
 SWEEP_S: Final = 60.0
 SWEEP_TIMEOUT_S: Final = 10.0
 
@@ -82,7 +82,7 @@ class DLQIndexer(Actor[Step]):
 
     def __init__(self, context: RoleContext, bus: Bus) -> None:
         self._bus = bus
-        self._coord = context.coord
+        self._store = context.store
         self._worker = f"{context.node}/dlq-reaper"
         self._dlq = context.dlq
         self._publish_s = context.executor(context.tiers.lightest.name).publish_timeout_s
@@ -112,7 +112,7 @@ class DLQIndexer(Actor[Step]):
         if self._bus.is_open:  # else the link is about to restart this actor
             try:
                 await message()
-            except CoordError as error:
+            except StoreError as error:
                 self._emit_away(away=True, error=str(error))
 
     def _tell(self, step: Step) -> None:
@@ -122,8 +122,8 @@ class DLQIndexer(Actor[Step]):
     # -- reading
 
     async def _look(self) -> None:
-        """Compare our position with the index's. Raises `CoordError`, `BusError`."""
-        position = await self._ask(self._coord.letters.position())
+        """Compare our position with the index's. Raises `StoreError`, `BusError`."""
+        position = await self._ask(self._store.letters.position())
         if self._consumer is None:
             await self._open(position)
         elif self._waiting:
@@ -136,7 +136,7 @@ class DLQIndexer(Actor[Step]):
             self._position = position
 
     async def _work(self) -> None:
-        """Apply the records in hand. They stay there if this raises `CoordError`. Raises `BusError`."""
+        """Apply the records in hand. They stay there if this raises `StoreError`. Raises `BusError`."""
         while self._waiting:
             batch = list(self._waiting)
             if self._unproven_since is not None:
@@ -156,7 +156,7 @@ class DLQIndexer(Actor[Step]):
         """Return whether the index has taken the records. Otherwise it is at another position."""
         records = [record for record in map(self._read, fresh) if record is not None]
         upto = _offset(fresh[-1])
-        position = await self._ask(self._coord.letters.apply(self._position, records, upto))
+        position = await self._ask(self._store.letters.apply(self._position, records, upto))
         if position == upto:
             if self._rewound and self._position is not None and _offset(fresh[0]) <= self._position:
                 self._emit_behind(None)
@@ -230,9 +230,9 @@ class DLQIndexer(Actor[Step]):
     async def _sweep(self) -> None:
         """Remove letters that the stream has forgotten, and purge those whose reason has a shorter retention.
 
-        Raises `CoordError`. Letters that it does not reach in time are left to the next sweep.
+        Raises `StoreError`. Letters that it does not reach in time are left to the next sweep.
         """
-        now, letters = self._now(), self._coord.letters
+        now, letters = self._now(), self._store.letters
         await self._ask(letters.sweep(now - timedelta(seconds=self._dlq.retention_s)))
         if not any(policy.retention_s for policy in self._dlq.policies.values()):
             return
@@ -249,12 +249,12 @@ class DLQIndexer(Actor[Step]):
     # -- the store and events
 
     async def _ask(self, answer: Awaitable[T]) -> T:
-        """Wait for the index's answer. Raises `CoordError`."""
+        """Wait for the index's answer. Raises `StoreError`."""
         try:
-            with anyio.fail_after(COORD_TIMEOUT_S):
+            with anyio.fail_after(STORE_TIMEOUT_S):
                 result = await answer
         except TimeoutError:
-            raise CoordUnavailable(f"silent for {COORD_TIMEOUT_S:g} s") from None
+            raise StoreUnavailable(f"silent for {STORE_TIMEOUT_S:g} s") from None
         self._emit_away(away=False)
         return result
 

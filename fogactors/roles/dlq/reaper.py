@@ -36,7 +36,7 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.calls import brief
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
-from fogactors.errors import BusError, CoordError, CoordUnavailable, FogError, WireError
+from fogactors.errors import BusError, FogError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
@@ -65,7 +65,7 @@ RESULTS_PREFETCH: Final = 100
 results of a busy minute would take several minutes."""
 LATER_S: Final = 1.0
 """Seconds before an unavailable store is asked again, or a step is repeated that the broker refused."""
-COORD_TIMEOUT_S: Final = 1.0
+STORE_TIMEOUT_S: Final = 1.0
 LIMIT_EVERY_S: Final = 60.0
 """The limits of the history are set again and again: the store may have lost them, and old records expire."""
 UNTOLD: Final = "result.untold"
@@ -96,7 +96,7 @@ class DLQReaper(ConsumerActor):
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
         super().__init__(bus)
         self._history = history
-        self._coord = context.coord
+        self._store = context.store
         self._worker = f"{context.node}/dlq-reaper"
         config = context.executor(context.tiers.lightest.name)
         self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
@@ -211,11 +211,11 @@ class DLQReaper(ConsumerActor):
             if replay is None:
                 return True
             # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
-            known = await self._ask(self._coord.letters.get, letter.id)
+            known = await self._ask(self._store.letters.get, letter.id)
             if known is not None and known.generation > letter.generation:
                 return True
             at, by = self._now(), self._worker
-            record = await self._ask(self._coord.result, letter.task_id) if letter.task_id is not None else None
+            record = await self._ask(self._store.result, letter.task_id) if letter.task_id is not None else None
             if known is not None and known.generation == letter.generation and known.state == "replayed":
                 # A reaper that crashed in between may have marked it without publishing its fate.
                 at, by = known.since or at, known.by
@@ -230,7 +230,7 @@ class DLQReaper(ConsumerActor):
                 self._emit_replayed(letter, at)
             held.fate = DeadLetterFate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
-        await self._ask(self._coord.letters.mark, held.fate)
+        await self._ask(self._store.letters.mark, held.fate)
         return await self._accepted(publish_fate, self.bus, held.fate, timeout=self._publish_s)
 
     def _replay_of(self, letter: DeadLetter) -> Replay | None:
@@ -314,22 +314,22 @@ class DLQReaper(ConsumerActor):
     # -- the store and the broker
 
     async def _record(self, result: TaskResult) -> Recorded | None:
-        return await self._ask(self._coord.record, result, ttl_s=self._result_ttl_s)
+        return await self._ask(self._store.record, result, ttl_s=self._result_ttl_s)
 
     async def _ask(self, call: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Call the store. Return None if it does not answer.
 
         An unavailable store is asked only once a second: each question to one that hangs would delay all that waits
-        behind it by `COORD_TIMEOUT_S`.
+        behind it by `STORE_TIMEOUT_S`.
         """
         if anyio.current_time() < self._ask_again_at:
             return None
         try:
-            with anyio.fail_after(COORD_TIMEOUT_S):
+            with anyio.fail_after(STORE_TIMEOUT_S):
                 return await call(*args, **kwargs)
-        except (CoordUnavailable, TimeoutError):
+        except (StoreUnavailable, TimeoutError):
             self._ask_again_at = anyio.current_time() + LATER_S
-        except (CoordError, WireError):  # it refuses this question, or its answer cannot be read
+        except (StoreError, WireError):  # it refuses this question, or its answer cannot be read
             pass
         return None
 
@@ -351,7 +351,7 @@ class HistoryKeeper(Actor[None]):
     """The actor that sets the limits of the history, and writes the reaper's records to it."""
 
     def __init__(self, context: RoleContext, config: HistoryConfig, writer: HistoryWriter) -> None:
-        self._coord = context.coord
+        self._store = context.store
         self._config = config
         self._writer = writer
         self._limit_at = 0.0
@@ -360,9 +360,9 @@ class HistoryKeeper(Actor[None]):
         self.ctx.send_after(0.0, None)
 
     async def handle(self, message: None) -> None:
-        with anyio.move_on_after(COORD_TIMEOUT_S), suppress(CoordError):
+        with anyio.move_on_after(STORE_TIMEOUT_S), suppress(StoreError):
             if self.ctx.now() >= self._limit_at:
-                await self._coord.history.limit(self._config.keep_s, self._config.max_mb << 20)
+                await self._store.history.limit(self._config.keep_s, self._config.max_mb << 20)
                 self._limit_at = self.ctx.now() + LIMIT_EVERY_S
             await self._writer.write()
         self.ctx.send_after(LATER_S, None)
@@ -374,7 +374,7 @@ class HistoryKeeper(Actor[None]):
 def tree(context: RoleContext) -> SupervisorSpec:
     bus = context.make_bus("dlq-reaper")
     mailbox = max(context.mailbox, 4 * PREFETCH)
-    config, writer = context.history, HistoryWriter(context.coord, f"{context.node}/dlq-reaper")
+    config, writer = context.history, HistoryWriter(context.store, f"{context.node}/dlq-reaper")
     keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
     reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer), mailbox=mailbox)
     indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))

@@ -15,7 +15,7 @@ from fogactors.cluster.look import look_at, reach
 from fogactors.cluster.recover import recover
 from fogactors.cluster.server import place_cookie, place_names
 from fogactors.core import StopRequested
-from fogactors.errors import CoordError, FogError
+from fogactors.errors import FogError, StoreError
 from fogactors.roles.sentinel.incarnation import Incarnations
 from fogactors.roles.sentinel.state import (
     BrokerStarted,
@@ -258,44 +258,44 @@ class Former(SentinelActor):
         """Return whether the last look at the peers ran a tool: it does for each whose Erlang machine runs."""
         return any(peer.reach in ("up", "refused") for peer in self._peers)
 
-    async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.Store | None:
+    async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
         """Return what Redis knows, or None if it is unavailable. A blank node applies for the lease to begin."""
-        state, config, coord = self._state, self._state.config, self._state.coord
+        state, config, store = self._state, self._state.config, self._state.store
         if server != "stopped":
-            return plan.Store()  # no decision depends on it
+            return plan.StoreView()  # no decision depends on it
         if data == "kept":
-            return plan.Store(incarnation=await self._incarnations.latest(config.peers, config.epmd_port))
+            return plan.StoreView(incarnation=await self._incarnations.latest(config.peers, config.epmd_port))
         try:
             with anyio.fail_after(STORE_S):
                 if not any(peer.reach == "up" for peer in peers):
-                    state.master = await coord.acquire(CLUSTER_MASTER, state.node, config.lease_s)
+                    state.master = await store.acquire(CLUSTER_MASTER, state.node, config.lease_s)
                 elif state.master is not None:  # there is a cluster, and one of its members is the master
-                    await coord.release(state.master)
+                    await store.release(state.master)
                     state.master = None
                 self._latest = await self._incarnations.in_redis()
-                return plan.Store(
-                    master=await coord.holder(CLUSTER_MASTER),
-                    recovering=await coord.holder(CLUSTER_RECOVERING),
+                return plan.StoreView(
+                    master=await store.holder(CLUSTER_MASTER),
+                    recovering=await store.holder(CLUSTER_RECOVERING),
                 )
-        except (CoordError, TimeoutError):
+        except (StoreError, TimeoutError):
             state.master = None
             return None
 
     async def _announce(self, who: str | None) -> None:
         """Tell the other nodes that ours is blank (`who`: our node), joins another (that node), or has data (None)."""
-        coord, key = self._state.coord, blank_lease(self._state.node)
-        with suppress(CoordError, TimeoutError), anyio.fail_after(STORE_S):
-            said = await coord.holder(key)
-            if said not in (None, who) and (lease := await coord.acquire(key, said, SAID_S)) is not None:
-                await coord.release(lease)
+        store, key = self._state.store, blank_lease(self._state.node)
+        with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
+            said = await store.holder(key)
+            if said not in (None, who) and (lease := await store.acquire(key, said, SAID_S)) is not None:
+                await store.release(lease)
             if who is not None:
-                await coord.acquire(key, who, SAID_S)
+                await store.acquire(key, who, SAID_S)
 
     async def _with_announcement(self, peer: plan.Peer) -> plan.Peer:
         """Return the peer with what its sentinel has announced."""
         if peer.reach != "up":
-            with suppress(CoordError, TimeoutError), anyio.fail_after(STORE_S):
-                said = await self._state.coord.holder(blank_lease(peer.name))
+            with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
+                said = await self._state.store.holder(blank_lease(peer.name))
                 return replace(peer, blank=True) if said == peer.name else replace(peer, joins=said)
         return peer
 
@@ -315,14 +315,14 @@ class Former(SentinelActor):
         state = self._state
         state.unsettle("it becomes a cluster of its own")
         lease: Lease | None = None
-        with suppress(CoordError, TimeoutError), anyio.fail_after(STORE_S):
-            lease = await state.coord.acquire(CLUSTER_RECOVERING, state.node, RECOVER_S)
+        with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
+            lease = await state.store.acquire(CLUSTER_RECOVERING, state.node, RECOVER_S)
         await recover(state.ctl, state.server, khepri=state.data.has_khepri())
         state.data.unmark("recover")
         state.came_up = False
         if lease is not None:
-            with suppress(CoordError, TimeoutError), anyio.fail_after(STORE_S):
-                await state.coord.release(lease)
+            with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
+                await state.store.release(lease)
 
     async def _settle(self, missing: tuple[str, ...]) -> bool:
         """Record that the node runs in its cluster. Return false while a peer does not confirm it yet."""

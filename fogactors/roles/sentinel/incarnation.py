@@ -19,7 +19,7 @@ import anyio
 
 from fogactors.cluster.ctl import CtlFailed
 from fogactors.cluster.look import reach
-from fogactors.errors import CoordError, CoordRefused
+from fogactors.errors import StoreError, StoreRejected
 from fogactors.roles.sentinel.state import SentinelState
 
 ASK_S: Final = 2.0
@@ -41,10 +41,10 @@ class Incarnations:
         self._in_cluster = 0
 
     async def in_redis(self) -> int:
-        """Return the latest number that Redis knows; 0: none. Raises `CoordUnavailable`."""
+        """Return the latest number that Redis knows; 0: none. Raises `StoreUnavailable`."""
         try:
             return max(await self._known(), default=0)
-        except CoordRefused:  # a Redis of an earlier version, whose rules do not allow this key, has no number either
+        except StoreRejected:  # a Redis of an earlier version, whose rules do not allow this key, has no number either
             return 0
 
     async def latest(self, peers: Iterable[str], port: int) -> int:
@@ -59,7 +59,7 @@ class Incarnations:
                 number = (await self._state.ctl.parameters(peer)).get(self._parameter, "")
                 in_cluster = int(number) if number.isdecimal() else 0
                 break
-        with suppress(CoordError, TimeoutError), anyio.fail_after(ASK_S):  # the brokers must start without Redis
+        with suppress(StoreError, TimeoutError), anyio.fail_after(ASK_S):  # the brokers must start without Redis
             in_redis = await self.in_redis()
         return max(in_cluster, in_redis)
 
@@ -81,7 +81,7 @@ class Incarnations:
         of which nobody knew when the node started, or 0. Raises `DataError`.
         """
         data = self._state.data
-        with suppress(CoordError, TimeoutError), anyio.fail_after(ASK_S):
+        with suppress(StoreError, TimeoutError), anyio.fail_after(ASK_S):
             known, own = await self._known(), data.incarnation()
             latest = max(known, default=0)
             later = latest if latest > own else 0
@@ -89,11 +89,11 @@ class Incarnations:
                 own = self.next(latest)
                 data.begin(own)
             if own not in known:
-                await self._state.coord.join(self._key, str(own))
+                await self._state.store.join(self._key, str(own))
             for older in known - {own}:
-                await self._state.coord.leave(self._key, str(older))
+                await self._state.store.leave(self._key, str(older))
             return later
         return 0
 
     async def _known(self) -> frozenset[int]:
-        return frozenset(int(each) for each in await self._state.coord.members(self._key) if each.isdecimal())
+        return frozenset(int(each) for each in await self._state.store.members(self._key) if each.isdecimal())

@@ -11,7 +11,7 @@ from typing import Final
 import anyio
 
 from fogactors.core import Exit
-from fogactors.errors import CoordError, LeaseLost
+from fogactors.errors import LeaseLost, StoreError
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState, StoreAway
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
@@ -33,8 +33,8 @@ class LeaseKeeper(SentinelActor):
         if exit.kind == "stopped" and state.master is not None:  # the next holder need not wait until it expires
             with anyio.move_on_after(2.0, shield=True):
                 try:
-                    await state.coord.release(state.master)
-                except CoordError:
+                    await state.store.release(state.master)
+                except StoreError:
                     return
                 state.master = None
 
@@ -45,7 +45,7 @@ class LeaseKeeper(SentinelActor):
                 await self._renew()
         except LeaseLost:
             self._drop()
-        except (CoordError, TimeoutError) as away:
+        except (StoreError, TimeoutError) as away:
             error = str(away) or "no answer in time"
         if bool(error) != self._away:
             self._away = bool(error)
@@ -56,29 +56,29 @@ class LeaseKeeper(SentinelActor):
     async def _renew(self) -> None:
         state = self._state
         if state.settled:
-            await state.coord.join(CLUSTER_MEMBERS, state.node)
+            await state.store.join(CLUSTER_MEMBERS, state.node)
         if not state.has_majority:
             await self._renew_without_majority()
             return
         held = state.master
-        lease = await state.coord.acquire(CLUSTER_MASTER, state.node, state.config.lease_s)
+        lease = await state.store.acquire(CLUSTER_MASTER, state.node, state.config.lease_s)
         if lease is None:
             self._drop()
             return
         state.master = lease
         if held is None or held.token != lease.token:
             state.tell_changed()
-        await state.coord.expire_members(lease, self._beats_s)
+        await state.store.expire_members(lease, self._beats_s)
 
     async def _renew_without_majority(self) -> None:
         state = self._state
         if state.master is None or not state.server.running:
             return
         if not state.came_up:
-            await state.coord.renew(state.master)  # our node begins the cluster, and no other may do so meanwhile
+            await state.store.renew(state.master)  # our node begins the cluster, and no other may do so meanwhile
         # Our node is cut off, or its broker pauses: the lease runs out, and a node with a majority takes it. It is not
         # released at once, because a cluster that adds a member looks the same for a moment.
-        elif await state.coord.holder(CLUSTER_MASTER) != state.node:
+        elif await state.store.holder(CLUSTER_MASTER) != state.node:
             self._drop()
 
     def _drop(self) -> None:

@@ -21,7 +21,7 @@ from fogactors.cluster.plan import majority
 from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
 from fogactors.messages import ClusterChange, ClusterFact
-from fogactors.store.types import Coord, Lease
+from fogactors.store.types import Lease, Store
 
 
 class _NodeEvent(Struct, frozen=True, kw_only=True):
@@ -133,7 +133,7 @@ class SentinelState:
     ctl: Ctl
     server: ServerProcess
     data: DataDir
-    coord: Coord
+    store: Store
     definitions: Callable[[bool], Mapping[str, Any]]
     now: Callable[[], datetime]
     settled: bool = False

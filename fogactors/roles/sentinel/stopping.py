@@ -10,7 +10,7 @@ import anyio
 
 from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import Exit, StopRequested
-from fogactors.errors import CoordError
+from fogactors.errors import StoreError
 from fogactors.roles.sentinel.state import BrokerExited, SentinelActor, StopTurn, first_of
 from fogactors.store import CLUSTER_STOPPING
 
@@ -45,8 +45,8 @@ class ServerKeeper(SentinelActor):
         outcome = "in order" if in_order else f"killed: it had not ended after {stop_s:g} s"
         self.ctx.emit(StopTurn(at=state.now(), broker=state.node, step="server stopped", outcome=outcome))
         if state.stop_lease is not None:
-            with suppress(CoordError, TimeoutError), anyio.fail_after(STORE_S):
-                await state.coord.release(state.stop_lease)
+            with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
+                await state.store.release(state.stop_lease)
 
 
 class Stopper(SentinelActor):
@@ -82,12 +82,12 @@ class Stopper(SentinelActor):
         while anyio.current_time() < deadline:
             try:
                 with anyio.fail_after(STORE_S):
-                    state.stop_lease = await state.coord.acquire(CLUSTER_STOPPING, state.node, self._lease_s)
+                    state.stop_lease = await state.store.acquire(CLUSTER_STOPPING, state.node, self._lease_s)
                     if state.stop_lease is not None:
                         return "ours"
-                    holder = await state.coord.holder(CLUSTER_STOPPING)
+                    holder = await state.store.holder(CLUSTER_STOPPING)
                 answered_at = anyio.current_time()
-            except (CoordError, TimeoutError) as error:
+            except (StoreError, TimeoutError) as error:
                 if anyio.current_time() - answered_at >= away_s:
                     return f"Redis could not be asked for {away_s:g} s, so it goes without: {error}"
             await anyio.sleep(TURN_S)
@@ -100,8 +100,8 @@ class Stopper(SentinelActor):
 
     async def _renew(self) -> None:
         while self._state.stop_lease is not None:
-            with suppress(CoordError, TimeoutError), anyio.fail_after(STORE_S):
-                await self._state.coord.renew(self._state.stop_lease)
+            with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
+                await self._state.store.renew(self._state.stop_lease)
             await anyio.sleep(self._lease_s / 3)
 
     async def _quorum_without_us(self, timeout: float) -> None:

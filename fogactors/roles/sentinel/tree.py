@@ -60,7 +60,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
         ctl=Ctl(config.node, config.command, environ),
         server=ServerProcess(config, environ),
         data=DataDir(config.data_dir, config.node),
-        coord=context.coord,
+        store=context.store,
         definitions=definitions,
         now=context.now,
     )

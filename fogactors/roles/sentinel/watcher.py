@@ -18,7 +18,7 @@ from fogactors.bus.base import Bus, Message
 from fogactors.cluster.ctl import CtlFailed, Status
 from fogactors.cluster.look import reach
 from fogactors.cluster.plan import Reach, majority
-from fogactors.errors import BusError, CoordError, QueueFull
+from fogactors.errors import BusError, QueueFull, StoreError
 from fogactors.messages import ClusterChange, ClusterFact
 from fogactors.roles.sentinel.state import ClusterChanged, SentinelActor, SentinelState
 from fogactors.wire.codec import encode
@@ -118,8 +118,8 @@ class Watcher(SentinelActor):
         state.unsent.append(change)
         self.ctx.emit(ClusterChanged(at=change.at, broker=state.node, what=what, on=on, about=node, detail=detail))
         # A lost notification does no harm: the change is published on the bus as well, and subscribers can ask again.
-        with suppress(CoordError, TimeoutError), anyio.fail_after(NOTIFY_S):
-            await state.coord.notify(EVENTS_CHANNEL, msgspec.json.encode(change).decode())
+        with suppress(StoreError, TimeoutError), anyio.fail_after(NOTIFY_S):
+            await state.store.notify(EVENTS_CHANNEL, msgspec.json.encode(change).decode())
 
 
 class Announcer(SentinelActor):

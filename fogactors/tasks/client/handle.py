@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from fogactors.messages import TaskResult
-    from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.task import TaskDef
 
 
@@ -38,14 +38,14 @@ class FollowsTasks(Protocol):
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult: ...
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation: ...
-    async def where(self, task_id: str) -> Whereabouts: ...
+    async def where(self, task_id: str) -> TaskStatus: ...
 
 
 class Handle(str, Generic[R]):
     """A submitted task: its id, as text, with methods.
 
     `service.handle(id)` makes one of any id, in any process, for as long as results are kept. While the store cannot be
-    reached, the methods raise `CoordUnavailable` unless they say otherwise.
+    reached, the methods raise `StoreUnavailable` unless they say otherwise.
 
     Attributes:
         name: the task's name; empty where only the id is known.
@@ -125,7 +125,7 @@ class Handle(str, Generic[R]):
     async def _value_of(self, result: TaskResult) -> Raw:
         return _value(result)
 
-    async def status(self) -> Whereabouts:
+    async def status(self) -> TaskStatus:
         """Return the state and the progress of the task.
 
         If no worker has it, this takes a second: it is then queued, delayed or unknown. A task that a worker has is
@@ -136,7 +136,7 @@ class Handle(str, Generic[R]):
         """
         return await self._submitter.where(self.id)
 
-    async def progress(self) -> AsyncGenerator[Whereabouts]:
+    async def progress(self) -> AsyncGenerator[TaskStatus]:
         """Yield the status now, after each change, and at the end: `async for status in handle.progress()`.
 
         A task reports its progress with `ctx.progress(0.5, "half way")`. Raises what `status` and `outcome` raise.

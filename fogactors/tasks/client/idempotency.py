@@ -11,9 +11,9 @@ from typing import Final
 
 import anyio
 
-from fogactors.errors import CoordError, TaskDefinitionError, WireError
+from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.messages import Task
-from fogactors.store.types import Claim, Coord
+from fogactors.store.types import Claim, Store
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
 """How long a key belongs to its task by default: a day."""
@@ -29,14 +29,14 @@ class IdempotencyKeys:
     """The idempotency keys of one submitter.
 
     Args:
-        coord: the store that keeps the claims.
+        store: the store that keeps the claims.
         publish: publishes a task.
         ttl_s: how long a key belongs to its task, in seconds.
         scope: separates the keys of submitters with different scopes.
     """
 
-    def __init__(self, coord: Coord, publish: Callable[[Task], Awaitable[None]], ttl_s: float, scope: str = "") -> None:
-        self._coord = coord
+    def __init__(self, store: Store, publish: Callable[[Task], Awaitable[None]], ttl_s: float, scope: str = "") -> None:
+        self._store = store
         self._publish = publish
         self._ttl_s = ttl_s
         self._scope = scope
@@ -50,7 +50,7 @@ class IdempotencyKeys:
 
         Raises:
             TaskDefinitionError: the key is invalid.
-            CoordError: the store cannot be asked; nothing was published.
+            StoreError: the store cannot be asked; nothing was published.
             BusError: the task could not be published.
         """
         if not isinstance(key, str) or not 0 < len(key) <= KEY_LIMIT:  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -76,8 +76,8 @@ class IdempotencyKeys:
 
     async def _confirm(self, scoped: str, task_id: str, ttl_s: float) -> None:
         try:
-            await self._coord.confirm(scoped, task_id, ttl_s=ttl_s)
-        except CoordError:
+            await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
+        except StoreError:
             # Not raised: the task is published, and after an error the caller would submit it again. A refused confirm
             # is repeated too, because the missing permission may be granted later.
             self._unconfirmed[scoped] = task_id, ttl_s
@@ -86,7 +86,7 @@ class IdempotencyKeys:
     async def _has_ended(self, task_id: str) -> bool:
         """Return whether a task has a result, and so was published before its submitter crashed."""
         try:
-            return await self._coord.result(task_id) is not None
+            return await self._store.result(task_id) is not None
         except WireError:  # there is a result, of a newer version
             return True
 
@@ -96,8 +96,8 @@ class IdempotencyKeys:
             await self._has_unconfirmed.wait()
             for scoped, (task_id, ttl_s) in list(self._unconfirmed.items()):
                 try:
-                    await self._coord.confirm(scoped, task_id, ttl_s=ttl_s)
-                except CoordError:
+                    await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
+                except StoreError:
                     break
                 del self._unconfirmed[scoped]
             if not self._unconfirmed:
@@ -107,7 +107,7 @@ class IdempotencyKeys:
     async def _claim(self, scoped: str, task_id: str, ttl_s: float) -> Claim:
         deadline = anyio.current_time() + PATIENCE_S
         while True:
-            claim = await self._coord.claim(scoped, task_id, ttl_s=ttl_s)
+            claim = await self._store.claim(scoped, task_id, ttl_s=ttl_s)
             if claim.confirmed or claim.task_id == task_id or anyio.current_time() >= deadline:
                 return claim
             await anyio.sleep(LOOK_S)

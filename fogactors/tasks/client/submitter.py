@@ -20,9 +20,9 @@ from fogactors.bus.base import Bus, Message
 from fogactors.calls import from_json
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
-    CoordError,
     MessageTooLarge,
     ResultTimeout,
+    StoreError,
     SubmittedInPart,
     SubmitterClosed,
     TaskDefinitionError,
@@ -30,10 +30,10 @@ from fogactors.errors import (
 )
 from fogactors.messages import Priority, Task, TaskResult
 from fogactors.store.flows import FlowStore
-from fogactors.store.types import RESULT_TTL_S, Coord, done_channel
+from fogactors.store.types import RESULT_TTL_S, Store, done_channel
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
-from fogactors.tasks.client.tracker import Cancellation, Tracker, Whereabouts
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.correlation import causation_id, correlation_id
 from fogactors.tasks.flows.advance import Advancer
@@ -68,13 +68,13 @@ _log: Final = logging.getLogger("fogactors.tasks")
 
 
 class Submitter:
-    """A client that submits tasks and waits for their results: `async with Submitter(bus, coord, tiers) as submitter`.
+    """A client that submits tasks and waits for their results: `async with Submitter(bus, store, tiers) as submitter`.
 
     Its id is the first part of the id of each task that it submits. From it the store knows whom to notify of a result.
 
     Args:
         bus: the connection.
-        coord: the store.
+        store: the store.
         tiers: all tiers.
         publish_timeout_s: seconds for one publish.
         max_time_limit_s: the largest time limit that a task may have, in seconds.
@@ -90,7 +90,7 @@ class Submitter:
     def __init__(
         self,
         bus: Bus,
-        coord: Coord,
+        store: Store,
         tiers: Tiers,
         *,
         publish_timeout_s: float = 10.0,
@@ -105,18 +105,18 @@ class Submitter:
     ) -> None:
         self.id = secrets.token_hex(8)
         self._bus = bus
-        self._coord = coord
+        self._store = store
         self._tiers = tiers
         self._routes = routes or TierRoutes(tiers.lightest.name)
         self._route = lru_cache(self._routes.of)
         self._publish_timeout_s = publish_timeout_s
         self._max_time_limit_s = max_time_limit_s
-        self._now = now or coord.clock.now
+        self._now = now or store.clock.now
         self._max_body = max_body
-        self._history = HistoryWriter(coord) if history else None
-        self._keys = IdempotencyKeys(coord, self._publish, idempotency_ttl_s, scope)
-        self._tracker = Tracker(bus, coord, result_ttl_s=result_ttl_s, now=self._now)
-        self._advancer = Advancer(bus, coord, self._now, result_ttl_s, "submitter", _log.warning, self._history)
+        self._history = HistoryWriter(store) if history else None
+        self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, scope)
+        self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
+        self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", _log.warning, self._history)
         self._number = itertools.count(1)
         self._waiting: dict[str, set[anyio.Event]] = {}
         self._waits: set[anyio.CancelScope] = set()
@@ -124,8 +124,8 @@ class Submitter:
 
     async def __aenter__(self) -> Submitter:
         self._is_closed = False
-        with anyio.move_on_after(CLOCK_WAIT_S), suppress(CoordError):  # `_read_clock` asks an unavailable store again
-            await self._coord.read_clock()
+        with anyio.move_on_after(CLOCK_WAIT_S), suppress(StoreError):  # `_read_clock` asks an unavailable store again
+            await self._store.read_clock()
         self._group = OwnedTaskGroup("submitter")
         tasks = await self._group.__aenter__()
         tasks.start_soon(self._listen, name=f"results of {self.id}")
@@ -167,7 +167,7 @@ class Submitter:
             TaskArgumentError: the arguments do not fit the function.
             NoTierFits: no tier is large enough.
             TaskDefinitionError: the time limit is too long.
-            CoordUnavailable: there is an idempotency key, and the store is unavailable. Nothing was published.
+            StoreUnavailable: there is an idempotency key, and the store is unavailable. Nothing was published.
             BusError: what `Bus.publish` raises. Its `unsent` is the message; `resubmit` publishes it with the same id.
         """
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -302,7 +302,7 @@ class Submitter:
     @property
     def flows(self) -> FlowStore:
         """The flows in the store."""
-        return self._coord.flows
+        return self._store.flows
 
     def submission(self, flow: Flow[R]) -> Submission[R]:
         """Return the submission of a flow, which has not begun."""
@@ -352,16 +352,16 @@ class Submitter:
         """Cancel a task, as `Handle.cancel` does. `name`: the task's name, for its result.
 
         Raises:
-            CoordUnavailable: the cancellation could not be stored. The executors were told if possible.
+            StoreUnavailable: the cancellation could not be stored. The executors were told if possible.
             BusUnavailable: the cancellation is stored, but the executors could not be told.
         """
         return await self._tracker.cancel(task_id, name=name)
 
-    async def where(self, task_id: str) -> Whereabouts:
+    async def where(self, task_id: str) -> TaskStatus:
         """Return the state of a task, as `Handle.status` does.
 
         Raises:
-            CoordUnavailable: no executor has the task, and the store is unavailable.
+            StoreUnavailable: no executor has the task, and the store is unavailable.
             BusUnavailable: there is no result, and the executors cannot be asked.
         """
         return await self._tracker.where(task_id)
@@ -389,10 +389,10 @@ class Submitter:
             with scope:
                 while True:
                     try:
-                        result = await self._coord.result(task_id)
+                        result = await self._store.result(task_id)
                         unavailable = ""
-                    except CoordError as error:
-                        result, unavailable = None, f"; the coordination store is away: {error}"
+                    except StoreError as error:
+                        result, unavailable = None, f"; the store is away: {error}"
                     except WireError as error:
                         result, unavailable = None, f"; its record cannot be read: {error}"
                     if result is not None:
@@ -421,7 +421,7 @@ class Submitter:
 
     def _times(self, not_before: datetime | None, delay_s: float | None, deadline_s: float | None) -> dict[str, Any]:
         """Return the fields of `Task` for its creation, its earliest start and its deadline."""
-        now, is_shared = self._now(), self._coord.clock.is_shared
+        now, is_shared = self._now(), self._store.clock.is_shared
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
         times: dict[str, Any] = {"created": now}
@@ -468,23 +468,23 @@ class Submitter:
 
     async def _read_clock(self) -> None:
         """Read the store's clock regularly. Processes with roles do so at each heartbeat, but a client has none."""
-        wait_s = CLOCK_S if self._coord.clock.is_shared else POLL_S
+        wait_s = CLOCK_S if self._store.clock.is_shared else POLL_S
         while True:
             await anyio.sleep(wait_s)
             try:
-                await self._coord.read_clock()
+                await self._store.read_clock()
                 wait_s = CLOCK_S
-            except CoordError:
+            except StoreError:
                 wait_s = POLL_S
 
     async def _listen(self) -> None:
         while True:
             try:
-                async with self._coord.listen(done_channel(f"{self.id}-")) as notices:
+                async with self._store.listen(done_channel(f"{self.id}-")) as notices:
                     async for task_ids in notices:
                         for event in (event for id_ in task_ids.split(" ") for event in self._waiting.get(id_, ())):
                             event.set()
-            except CoordError:
+            except StoreError:
                 pass  # unavailable, or without permission: the handles poll
             await anyio.sleep(POLL_S)
 

@@ -14,10 +14,10 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
-from fogactors.errors import BusError, CoordError, CoordUnavailable, WireError
+from fogactors.errors import BusError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store.flows import FLOW
-from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, Coord
+from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.tasks.commands import ANSWER_S, CommandClient
 from fogactors.tasks.requests import TaskWhere
 from fogactors.tasks.times import utc_now
@@ -42,7 +42,7 @@ class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
     note: str = ""
 
 
-class Whereabouts(Struct, kw_only=True, frozen=True, omit_defaults=True):
+class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     """The status of a task.
 
     Attributes:
@@ -74,7 +74,7 @@ class Tracker:
 
     Args:
         bus: the connection.
-        coord: the store.
+        store: the store.
         result_ttl_s: how long the result of a cancelled task is kept, in seconds.
         now: returns the time of day.
     """
@@ -82,12 +82,12 @@ class Tracker:
     def __init__(
         self,
         bus: Bus,
-        coord: Coord,
+        store: Store,
         *,
         result_ttl_s: float = RESULT_TTL_S,
         now: Callable[[], datetime] = utc_now,
     ) -> None:
-        self._coord = coord
+        self._store = store
         self._commands = CommandClient(bus)
         self._result_ttl_s = result_ttl_s
         self._now = now
@@ -104,14 +104,14 @@ class Tracker:
             wait_s: how long to wait for the executor that has it, in seconds.
 
         Raises:
-            CoordError: the cancellation could not be stored. The executors were told if possible.
+            StoreError: the cancellation could not be stored. The executors were told if possible.
             BusError: the cancellation is stored, but the executors could not be told.
         """
         is_flow = task_id.endswith(FLOW)
         wait_s = 0.0 if is_flow else wait_s  # no executor holds a flow
         try:
             record = await self._record(task_id, name)
-        except CoordError as unavailable:
+        except StoreError as unavailable:
             try:
                 told = _said(await self._ask("cancel", task_id, wait_s))
             except BusError as error:
@@ -144,7 +144,7 @@ class Tracker:
         note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
         return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
 
-    async def where(self, task_id: str, *, wait_s: float = ANSWER_S) -> Whereabouts:
+    async def where(self, task_id: str, *, wait_s: float = ANSWER_S) -> TaskStatus:
         """Return the status of a task.
 
         Args:
@@ -152,14 +152,14 @@ class Tracker:
             wait_s: how long to wait for an executor that has it, in seconds.
 
         Raises:
-            CoordError: no executor has the task, and its result cannot be read.
+            StoreError: no executor has the task, and its result cannot be read.
             BusError: there is no result, and the executors cannot be asked.
         """
         record, unreadable = None, None
         try:
-            record = await self._coord.result(task_id)
+            record = await self._store.result(task_id)
             if record is not None and not await self._is_replayed(record):
-                return Whereabouts(
+                return TaskStatus(
                     task_id=task_id,
                     state=record.state,
                     name=record.name,
@@ -167,8 +167,8 @@ class Tracker:
                     attempts=record.attempts,
                     since=record.finished,
                 )
-            if task_id.endswith(FLOW) and (flow := await self._coord.flows.state(task_id)) is not None:
-                return Whereabouts(
+            if task_id.endswith(FLOW) and (flow := await self._store.flows.state(task_id)) is not None:
+                return TaskStatus(
                     task_id=task_id,
                     state="running",
                     name=flow.head.name,
@@ -176,11 +176,11 @@ class Tracker:
                     progress=flow.ended / flow.steps,
                     note=f"{flow.ended} of {flow.steps} steps have ended",
                 )
-        except (CoordError, WireError) as error:
+        except (StoreError, WireError) as error:
             unreadable = error
         held = await self._ask("where", task_id, wait_s)
         if held is not None:
-            return Whereabouts(
+            return TaskStatus(
                 task_id=task_id,
                 state=held.state,
                 name=held.name,
@@ -191,23 +191,23 @@ class Tracker:
                 note=held.note,
             )
         if unreadable is not None:
-            kind = type(unreadable) if isinstance(unreadable, CoordError) else CoordUnavailable
+            kind = type(unreadable) if isinstance(unreadable, StoreError) else StoreUnavailable
             raise kind(f"no executor has {task_id}, and its record cannot be read: {unreadable}") from unreadable
-        return Whereabouts(task_id=task_id, state="queued or unknown", name=record.name if record else "")
+        return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
 
     async def _record(self, task_id: str, name: str) -> TaskResult:
         """Store a task as cancelled, and return the result that it has now.
 
         The generation comes from the dead letter, because the earlier result may have expired while a replay waits.
         """
-        letter = await self._coord.letters.get(task_id)
+        letter = await self._store.letters.get(task_id)
         generation = letter.living if letter is not None else 0
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
-        return await self._coord.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
+        return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
 
     async def _is_replayed(self, record: TaskResult) -> bool:
         """Return whether the task was replayed since this result, so that it may be queued or running again."""
-        letter = await self._coord.letters.get(record.task_id)
+        letter = await self._store.letters.get(record.task_id)
         return letter is not None and letter.living > record.generation
 
     async def _ask(self, command: Command, task_id: str, wait_s: float) -> TaskWhere | None:

@@ -22,9 +22,9 @@ from fogactors.calls import error_info, is_json
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import Task
-from fogactors.store.breaker import Store
+from fogactors.store.breaker import GuardedStore
 from fogactors.store.flows import FLOW
-from fogactors.store.types import PAUSED_QUEUES, Coord
+from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
 from fogactors.tasks.executor.admission import (
     Admission,
@@ -104,7 +104,7 @@ class TierExecutor(Actor[Any]):
         self,
         config: ExecutorConfig,
         bus: Bus,
-        coord: Coord,
+        store: Store,
         registry: Registry,
         tiers: Tiers,
         make_pool: Callable[[], ProcessPool],
@@ -115,7 +115,7 @@ class TierExecutor(Actor[Any]):
         self._pause_state = pause_state or PauseState()
         self._memory = memory.claimant(self._go_on_soon) if memory is not None and memory.total_mb else None
         self._bus = bus
-        self._coord = coord
+        self._store = store
         self._tiers = tiers
         self._tier = tiers.get(config.tier)
         self._admission = Admission(registry, tiers, config)
@@ -133,10 +133,10 @@ class TierExecutor(Actor[Any]):
         self._counted_since = 0.0
         self._pace = 0.0
         self._start_timer: Timer | None = None
-        self._history = HistoryWriter(coord, config.worker) if config.history else None
+        self._history = HistoryWriter(store, config.worker) if config.history else None
         self._tasks: TaskGroup
         self._jobs: Jobs
-        self._cancelled = Cancellations(coord, lambda: self._cancel(self._cancelled.should_stop))
+        self._cancelled = Cancellations(store, lambda: self._cancel(self._cancelled.should_stop))
         self._paused_queues = Loader(self._load_paused_queues)
 
     # -- start, messages and stop
@@ -144,7 +144,7 @@ class TierExecutor(Actor[Any]):
     async def on_start(self) -> None:
         config, now, emit = self._config, self.ctx.now, self.ctx.emit
         routes = config.routes or TierRoutes(self._tiers.lightest.name)
-        self._steps = StepStore(self._coord, config.step_ttl_s, config.result_inline_bytes)
+        self._steps = StepStore(self._store, config.step_ttl_s, config.result_inline_bytes)
         current_store.set(self._steps)  # before `Jobs` copies the context
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
@@ -174,7 +174,9 @@ class TierExecutor(Actor[Any]):
         self._queue.expected_s = self._intake.expected_s
         self._settler = Settler(
             self._bus,
-            Store(self._coord, worker=config.worker, emit=emit, now=config.now, result_ttl_s=config.result_ttl_s),
+            GuardedStore(
+                self._store, worker=config.worker, emit=emit, now=config.now, result_ttl_s=config.result_ttl_s
+            ),
             worker=config.worker,
             emit=emit,
             now=config.now,
@@ -183,8 +185,8 @@ class TierExecutor(Actor[Any]):
             feed=config.feed,
             history=self._history,
         )
-        self._limiter = Limiter(self._coord, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
-        advancer = Advancer(self._bus, self._coord, config.now, config.result_ttl_s, config.worker, emit, self._history)
+        self._limiter = Limiter(self._store, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
+        advancer = Advancer(self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history)
         self._flows = FlowSteps(advancer, self._settler.store, self._jobs)
         self._watchdog = Watchdog(
             self._bus,
@@ -399,7 +401,7 @@ class TierExecutor(Actor[Any]):
     async def _execute(self, held: Held, place: Place) -> Outcome:
         """Run one attempt until it ends or is stopped, and return its outcome."""
         job, task, config, now = cast("Job", held.job), held.task, self._config, self._config.now()
-        unrun = held.stopped or too_late(task, now, self._coord.clock)
+        unrun = held.stopped or too_late(task, now, self._store.clock)
         if unrun is not None:
             return unrun
         held.started = now
@@ -521,9 +523,9 @@ class TierExecutor(Actor[Any]):
 
     async def _settle_unrun(self, held: Held) -> bool:
         """Settle a task that must not run here and now. Return whether that was so. Raises `BusError`."""
-        rest_s = early_by(held, self._config.now(), self._coord.clock)
+        rest_s = early_by(held, self._config.now(), self._store.clock)
         # Only by the store's time: a wrong local clock would reject every task.
-        if self._coord.clock.is_shared and (problem := too_far(rest_s)) is not None:
+        if self._store.clock.is_shared and (problem := too_far(rest_s)) is not None:
             await self._settler.gave_up(held, GaveUp("rejected", error_info(TaskDefinitionError(problem))))
         elif rest_s > 0:
             await self._settler.delay(held, rest_s)
@@ -544,7 +546,7 @@ class TierExecutor(Actor[Any]):
     async def _offer_to_others(self, held: Held) -> None:
         """Republish a task that another executor may know, until it has waited too long. Raises `BusError`."""
         at, for_s = self._config.now(), self._config.unknown_for_s
-        if expired := too_late(held.task, at, self._coord.clock):
+        if expired := too_late(held.task, at, self._store.clock):
             await self._settler.gave_up(held, expired)
             return
         rest_s = for_s - held.task.unknown_s
@@ -625,7 +627,7 @@ class TierExecutor(Actor[Any]):
 
     async def _run_limited(self, held: Held, limit: Limit) -> None:
         """Run a task if it gets a permit. Otherwise release its share of the tier, and let it wait."""
-        if held is self._suspect or held.stopped or too_late(held.task, self._config.now(), self._coord.clock):
+        if held is self._suspect or held.stopped or too_late(held.task, self._config.now(), self._store.clock):
             return await self._run(held)  # a suspect has its permit, and the others end without a run
         try:
             delay_s = await self._limiter.acquire(held, limit)
@@ -762,7 +764,7 @@ class TierExecutor(Actor[Any]):
 
     async def _load_paused_queues(self) -> None:
         """Stop taking tasks from the queues that the store names, and go on with all others."""
-        paused = await self._coord.members(PAUSED_QUEUES)
+        paused = await self._store.members(PAUSED_QUEUES)
         is_resumed = bool(self._intake.paused - paused)
         self._intake.paused = self._pause_state.queues = paused
         await self._intake.cancel_paused()

@@ -12,9 +12,9 @@ from typing import Final
 
 import anyio
 
-from fogactors.errors import CoordError, WireError
+from fogactors.errors import StoreError, WireError
 from fogactors.messages import Task
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 
@@ -25,9 +25,9 @@ MOST_TOLD: Final = 100_000
 class Cancellations(Loader):
     """The cancelled tasks, as a set. `changed` is called when there are new ones, which may be running."""
 
-    def __init__(self, coord: Coord, changed: Callable[[], None]) -> None:
+    def __init__(self, store: Store, changed: Callable[[], None]) -> None:
         super().__init__(self._load)
-        self._coord = coord
+        self._store = store
         self._changed = changed
         self._recorded: dict[str, int] = {}
         self._told: dict[str, int] = {}
@@ -40,7 +40,7 @@ class Cancellations(Loader):
         return task in self or (not task.generation and flow_of(task) in self._recorded)
 
     async def _load(self) -> None:
-        self._recorded = await self._coord.cancelled()
+        self._recorded = await self._store.cancelled()
         self._changed()
 
     def add(self, task_id: str) -> None:
@@ -57,8 +57,8 @@ class Cancellations(Loader):
         """Ask the store which generation of a task was cancelled. A later replay has a newer one and must run."""
         try:
             with anyio.fail_after(LOAD_TIMEOUT_S):
-                result = await self._coord.result(task_id)
-        except (CoordError, WireError, TimeoutError):
+                result = await self._store.result(task_id)
+        except (StoreError, WireError, TimeoutError):
             return
         if result is not None and result.state == "cancelled" and result.generation > self._told.get(task_id, -1):
             self._told[task_id] = result.generation

@@ -19,7 +19,7 @@ from fogactors.wire.topology import CONSUMER_TIMEOUT_S, Topology
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorConfig:
-    """The configuration of one executor: its keys of `[executor]`, `[tasks]`, `[bus]` and `[coord]`.
+    """The configuration of one executor: its keys of `[executor]`, `[tasks]`, `[bus]` and `[store]`.
 
     Times are in seconds.
     """

@@ -12,9 +12,9 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
-from fogactors.errors import CoordError, CoordUnavailable, TaskResultError, WireError
+from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import Task
-from fogactors.store.breaker import ASK_AGAIN_S, Store
+from fogactors.store.breaker import ASK_AGAIN_S, GuardedStore
 from fogactors.store.flows import ResultPage, node_of
 from fogactors.tasks.executor.attempt import Cancelled, GaveUp, NotRun
 from fogactors.tasks.executor.jobs import Jobs
@@ -32,9 +32,9 @@ COLLECT_S: Final = 0.1
 class FlowSteps:
     """The steps of flows in one executor."""
 
-    def __init__(self, advancer: Advancer, store: Store, jobs: Jobs) -> None:
+    def __init__(self, advancer: Advancer, store: GuardedStore, jobs: Jobs) -> None:
         self._advancer = advancer
-        self._flows = advancer.coord.flows
+        self._flows = advancer.store.flows
         self._store = store
         self._jobs = jobs
         self._has_ended: dict[str, asyncio.Future[bool]] = {}
@@ -59,11 +59,11 @@ class FlowSteps:
             elif task.parameter in args:  # it is a replay, or has waited here for a permit
                 return task
             elif self._store.is_unavailable:
-                raise CoordUnavailable
+                raise StoreUnavailable
             else:
                 value = await read_value(partial(self._flows.results, flow_id), task.after)
             return replace(task, args=Raw(to_json(args | {task.parameter: Raw(value)})))
-        except CoordError as error:
+        except StoreError as error:
             return NotRun(f"the result before it cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:
             return GaveUp("bad_arguments", error_info(error))
@@ -107,7 +107,7 @@ class FlowSteps:
             while True:
                 try:
                     return await self._flows.results(flow_id, node, start)
-                except CoordUnavailable:
+                except StoreUnavailable:
                     await anyio.sleep(ASK_AGAIN_S)
 
         async for each in read_items(read, gather):

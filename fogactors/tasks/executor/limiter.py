@@ -23,9 +23,9 @@ from uuid import uuid4
 
 import anyio
 
-from fogactors.errors import CoordError, CoordUnavailable, TaskArgumentError
+from fogactors.errors import StoreError, StoreUnavailable, TaskArgumentError
 from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import Held, event_fields
@@ -95,7 +95,7 @@ class Limiter:
     """The permits of one executor, and its requests for them.
 
     Args:
-        coord: the store.
+        store: the store.
         config: the executor's configuration.
         emit: takes log events.
         wake: lets a waiting task ask again.
@@ -104,14 +104,14 @@ class Limiter:
 
     def __init__(
         self,
-        coord: Coord,
+        store: Store,
         config: ExecutorConfig,
         *,
         emit: Callable[[object], None],
         wake: Callable[[Held], None],
         stop: Callable[[Held], None],
     ) -> None:
-        self._coord = coord
+        self._store = store
         self._config = config
         self._emit = emit
         self._wake = wake
@@ -143,7 +143,7 @@ class Limiter:
         request.again_at = asked + POLL_S  # before the call, because a notice may overtake the answer
         try:
             wait = await self._ask(permit)
-        except CoordError:
+        except StoreError:
             return OUTAGE_DELAY_S if len(self._requests) > MOST_WAITING else 0.0
         if wait is None:
             self.forget(held)
@@ -173,11 +173,11 @@ class Limiter:
         """Call the store through a circuit breaker, so that a silent store does not fill the slots with requests."""
         if self._unavailable_until is not None:
             if self._loop.time() < self._unavailable_until:
-                raise CoordUnavailable
+                raise StoreUnavailable
             self._unavailable_until = self._loop.time() + ANSWER_S
         try:
-            wait = await _within(min(ANSWER_S, permit.lease_s / 2), self._coord.limits.acquire(permit))
-        except CoordError as error:
+            wait = await _within(min(ANSWER_S, permit.lease_s / 2), self._store.limits.acquire(permit))
+        except StoreError as error:
             if self._unavailable_until is None:
                 self._emit(LimitsUnavailable(at=self._config.now(), worker=self._config.worker, error=str(error)))
             self._unavailable_until = self._loop.time() + POLL_S / 2
@@ -206,15 +206,15 @@ class Limiter:
     async def withdraw(self, held: Held, limit: Limit) -> None:
         """Take a task that will never run off the waiting list, so that the next one need not wait for it."""
         if self._unavailable_until is None:
-            with suppress(CoordError, TaskArgumentError):
-                await _within(ANSWER_S, self._coord.limits.release(self._permit(held, limit), 0.0))
+            with suppress(StoreError, TaskArgumentError):
+                await _within(ANSWER_S, self._store.limits.release(self._permit(held, limit), 0.0))
 
     async def listen(self) -> None:
         """Wake the tasks that the store calls, from the first wait on. Runs until cancelled."""
         await self._is_needed.wait()
         while True:
-            with suppress(CoordError):
-                async with self._coord.listen(self._channel) as notices:
+            with suppress(StoreError):
+                async with self._store.listen(self._channel) as notices:
                     for waiting in self._waiting.values():  # their notices may have been missed
                         self._call(waiting, waiting.requests[0].permit.ticket)
                     async for notice in notices:
@@ -279,13 +279,13 @@ class Limiter:
         try:
             while not await _is_set_within(permit.lease_s * RENEW_AFTER, ended):
                 asked = self._loop.time()
-                with suppress(CoordError):
-                    is_held = await _within(ANSWER_S, self._coord.limits.renew(permit))
+                with suppress(StoreError):
+                    is_held = await _within(ANSWER_S, self._store.limits.renew(permit))
                     expiry.cancel()
                     expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
             run_s = self._loop.time() - since if held.started else 0.0
-            with suppress(CoordError):  # then the lease ends by itself
-                await _within(ANSWER_S, self._coord.limits.release(permit, run_s))
+            with suppress(StoreError):  # then the lease ends by itself
+                await _within(ANSWER_S, self._store.limits.release(permit, run_s))
         finally:
             expiry.cancel()
             del self._keepers[held]
@@ -294,7 +294,7 @@ class Limiter:
 async def _within(seconds: float, call: Awaitable[T]) -> T:
     with anyio.move_on_after(seconds):
         return await call
-    raise CoordUnavailable(f"the store did not answer within {seconds:g} s")
+    raise StoreUnavailable(f"the store did not answer within {seconds:g} s")
 
 
 async def _is_set_within(seconds: float, event: anyio.Event) -> bool:

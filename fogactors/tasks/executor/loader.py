@@ -7,7 +7,7 @@ from typing import Final
 
 import anyio
 
-from fogactors.errors import CoordError
+from fogactors.errors import StoreError
 
 LOAD_TIMEOUT_S: Final = 1.0
 """How long a starting executor waits for the store before it accepts tasks without it."""
@@ -31,7 +31,7 @@ class Loader:
             try:
                 with anyio.fail_after(LOAD_ALL_S):
                     await self._call()
-            except (CoordError, TimeoutError):
+            except (StoreError, TimeoutError):
                 await anyio.sleep(LATER_S)
                 continue
             self._loaded.set()

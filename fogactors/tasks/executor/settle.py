@@ -26,7 +26,7 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, WorkerLost
 from fogactors.messages import DeadLetter, ErrorInfo, Task, TaskResult, TaskState
-from fogactors.store.breaker import Store
+from fogactors.store.breaker import GuardedStore
 from fogactors.store.types import UNCOUNTED, AttemptStart, Recorded
 from fogactors.tasks.deadletter import DIED, of_task, publish_letter, result_of, unhandled
 from fogactors.tasks.events import (
@@ -86,7 +86,7 @@ class Held(Struct, eq=False):
         result: the result of its success, once it was offered to the store.
         is_noted: whether the history says that it runs.
         is_settled: whether it was settled together with others.
-        starts: the number that `Coord.begin` returned; `None` for a fresh delivery, or if the store did not answer.
+        starts: the number that `Store.begin` returned; `None` for a fresh delivery, or if the store did not answer.
     """
 
     task: Task
@@ -160,7 +160,7 @@ class Settler:
     def __init__(
         self,
         bus: Bus,
-        store: Store,
+        store: GuardedStore,
         *,
         worker: str,
         emit: Callable[[object], None],

@@ -26,7 +26,7 @@ from fogactors.calls import error_info
 from fogactors.errors import BusError, FogError, MessageTooLarge, WireError
 from fogactors.messages import ErrorInfo, Task, TaskResult
 from fogactors.store.flows import START, FlowHead, ReadyStep
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.events import FlowDelayed
 from fogactors.tasks.flows.results import error_of
 from fogactors.tasks.history import HistoryWriter
@@ -53,7 +53,7 @@ class Advancer:
 
     Args:
         bus: publishes steps.
-        coord: the store.
+        store: the store.
         now: returns the time of day.
         result_ttl_s: how long a flow and its result are kept after its end, in seconds.
         worker: its name in log events.
@@ -62,7 +62,7 @@ class Advancer:
     """
 
     bus: Bus
-    coord: Coord
+    store: Store
     now: Callable[[], datetime]
     result_ttl_s: float
     worker: str
@@ -75,11 +75,11 @@ class Advancer:
         After an error, log it and return `None`: the flow will be due again.
         """
         try:
-            if not self.coord.clock.is_shared:
-                await self.coord.read_clock()
+            if not self.store.clock.is_shared:
+                await self.store.read_clock()
             published = 0
             while True:
-                taken = await self.coord.flows.take(flow_id, WINDOW, LEASE_S)
+                taken = await self.store.flows.take(flow_id, WINDOW, LEASE_S)
                 if taken.has_ended:
                     await self._finish(flow_id)
                 elif taken.steps:
@@ -107,13 +107,13 @@ class Advancer:
             for position, step in enumerate(steps):
                 group.start_soon(publish, position, step)
         if published:
-            await self.coord.flows.confirm(flow_id, published)
+            await self.store.flows.confirm(flow_id, published)
         for number, error in errors.items():
             if not isinstance(error, (MessageTooLarge, WireError)):  # these two would be raised each time
                 raise error
             step_id, info = f"{flow_id}.{number}", error_info(error)
             failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)
-            await self.coord.record(failed, ttl_s=self.result_ttl_s)
+            await self.store.record(failed, ttl_s=self.result_ttl_s)
 
     async def _publish(self, task: Task) -> None:
         # The exchange is not stored with the step: a submitter could then publish with the reaper's permissions.
@@ -125,7 +125,7 @@ class Advancer:
             self.history.add(task, queue, "queued", task.created)
 
     async def _finish(self, flow_id: str) -> None:
-        flows = self.coord.flows
+        flows = self.store.flows
         state = await flows.state(flow_id)
         if state is None or state.end is None:
             return
@@ -139,7 +139,7 @@ class Advancer:
                 result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
             else:
                 result = replace(result, error=error_of(last))
-        is_new = await self.coord.record(result, ttl_s=self.result_ttl_s) == "recorded"
+        is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
             # Only the last step's record has the value, because the console hides values by the name of their task.

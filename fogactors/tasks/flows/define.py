@@ -46,7 +46,7 @@ class Flow(Generic[R]):
 
         Raises:
             FlowDefinitionError: its steps do not fit together, or are not all of one service.
-            CoordUnavailable: the store cannot be reached.
+            StoreUnavailable: the store cannot be reached.
             MessageTooLarge: the arguments of a step are too large.
             Exception: an error of a generator. After any error, a flow that has begun ends as `failed`.
         """

@@ -72,7 +72,7 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
 
     Raises:
         TaskResultError: a value could not be stored, or the flow has expired.
-        CoordError: the store is unavailable.
+        StoreError: the store is unavailable.
     """
     position, total = 0, 1
     while position < total:

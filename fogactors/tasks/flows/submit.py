@@ -12,7 +12,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.calls import error_info
-from fogactors.errors import CoordError, MessageTooLarge
+from fogactors.errors import MessageTooLarge, StoreError
 from fogactors.messages import Task
 from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
 from fogactors.tasks.correlation import causation_id, correlation_id
@@ -93,10 +93,10 @@ class Submission(Generic[R]):
             yield batch
 
     async def add(self, batch: list[Node]) -> None:
-        """Store a batch, and publish the steps that are ready. Raises `CoordError`."""
+        """Store a batch, and publish the steps that are ready. Raises `StoreError`."""
         advancer, head = self._advancer, self._head
         is_first, self._has_begun = not self._has_begun, True
-        self._has_ended = not await advancer.coord.flows.add(head, batch, ABANDONED_S)
+        self._has_ended = not await advancer.store.flows.add(head, batch, ABANDONED_S)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
@@ -105,9 +105,9 @@ class Submission(Generic[R]):
         """End the flow as failed. If the store is unavailable, an incomplete flow fails after `ABANDONED_S`."""
         advancer = self._advancer
         if self._has_begun:
-            with anyio.move_on_after(ABORT_S, shield=True), suppress(CoordError):
+            with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):
                 failure = failure_of(self._head, error_info(error), advancer.now())
-                await advancer.coord.record(failure, ttl_s=advancer.result_ttl_s)
+                await advancer.store.record(failure, ttl_s=advancer.result_ttl_s)
 
     def handle(self, service: FollowsFlows) -> FlowHandle[R]:
         """Return the handle of the submitted flow."""

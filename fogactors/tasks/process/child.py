@@ -1,4 +1,4 @@
-"""The worker process: `python -m fogactors.tasks.process.child <pid of the parent>`, started by `isolation.ProcessPool`.
+"""The worker process: `python -m fogactors.tasks.process.child <pid of the parent>`, started by `ProcessPool`.
 
 It runs one task after the other until its standard input ends. To start fast it imports little: neither anyio nor a
 client of a broker.

@@ -10,9 +10,9 @@ from typing import Final, TypeVar
 
 from msgspec import Raw, Struct
 
-from fogactors.errors import CoordUnavailable, ScheduleError, WireError
+from fogactors.errors import ScheduleError, StoreUnavailable, WireError
 from fogactors.store.schedules import Definition, Run, Schedule
-from fogactors.store.types import Coord
+from fogactors.store.types import Store
 from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 
@@ -74,20 +74,20 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
 
 
 class ScheduleClient:
-    """A client for the schedules of all services. All methods raise `CoordError`.
+    """A client for the schedules of all services. All methods raise `StoreError`.
 
     Args:
-        coord: the store.
+        store: the store.
         now: returns the time of day; by default that of the store.
     """
 
-    def __init__(self, coord: Coord, now: Callable[[], datetime] | None = None) -> None:
-        self._coord = coord
-        self._now = now or coord.clock.now
+    def __init__(self, store: Store, now: Callable[[], datetime] | None = None) -> None:
+        self._store = store
+        self._now = now or store.clock.now
 
     async def ids(self, service: str = "") -> list[str]:
         """Return the ids of the schedules of one service, by default of all, sorted."""
-        store, found = self._coord.schedules, list[str]()
+        store, found = self._store.schedules, list[str]()
         after = prefix = f"{service}/" if service else ""
         while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix)]:
             found += ids
@@ -99,7 +99,7 @@ class ScheduleClient:
         found: list[ScheduleStatus] = []
         for each in ids:
             try:
-                if schedule := await self._coord.schedules.get(each):
+                if schedule := await self._store.schedules.get(each):
                     found.append(ScheduleStatus.of(schedule))
             except WireError as error:
                 text = f"its record cannot be read ({error}); upgrade fogactors if a newer version wrote it"
@@ -171,8 +171,8 @@ class ScheduleClient:
 
     async def now(self) -> datetime:
         """Return the store's time. This machine's own clock may be wrong by years."""
-        if not self._coord.clock.is_shared:
-            await self._coord.read_clock()
+        if not self._store.clock.is_shared:
+            await self._store.read_clock()
         return self._now()
 
     async def update(self, schedule_id: str, change: Callable[[Schedule | None, datetime], Awaitable[S]]) -> S:
@@ -184,15 +184,15 @@ class ScheduleClient:
                 called again if another client has written first.
         """
         for _ in range(TRIES):
-            old, now = await self._coord.schedules.get(schedule_id), await self.now()
+            old, now = await self._store.schedules.get(schedule_id), await self.now()
             new = await change(copy(old), now)
             if new == old:
                 return new
             if new is not None:
                 new.revision, new.wake = secrets.token_hex(8), wake_time(new, now)
-            if await self._coord.schedules.swap(schedule_id, old.revision if old else "", new):
+            if await self._store.schedules.swap(schedule_id, old.revision if old else "", new):
                 return new
-        raise CoordUnavailable(f"cannot change schedule {schedule_id}: others keep changing it; try again")
+        raise StoreUnavailable(f"cannot change schedule {schedule_id}: others keep changing it; try again")
 
     async def _edit(self, schedule_id: str, edit: Callable[[Schedule, datetime], None]) -> Schedule:
         async def change(schedule: Schedule | None, now: datetime) -> Schedule:

@@ -20,10 +20,10 @@ from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
 from fogactors.core import Actor, StopRequested
-from fogactors.errors import CoordError, FogError, NoTierFits
+from fogactors.errors import FogError, NoTierFits, StoreError
 from fogactors.messages import TaskResult
 from fogactors.store.schedules import Definition, Schedule, Template
-from fogactors.store.types import PAUSED_QUEUES, RESULT_TTL_S, Coord
+from fogactors.store.types import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import tell_cancelled
 from fogactors.tasks.events import TaskEnded
@@ -56,7 +56,7 @@ class Scheduler:
 
     Attributes:
         declared: the definitions in this worker's code and settings, by id.
-        client: changes the schedules in `coord`.
+        client: changes the schedules in `store`.
         submitter: publishes runs over `bus`.
         emit: takes log events.
         time_limit_s: the time limit of tasks without their own.
@@ -66,7 +66,7 @@ class Scheduler:
 
     service: str
     declared: Mapping[str, Definition]
-    coord: Coord
+    store: Store
     client: ScheduleClient
     bus: Bus
     submitter: Submitter
@@ -99,8 +99,8 @@ class Scheduler:
         """
         try:
             now = await self.client.now()
-            upcoming = await self.coord.schedules.upcoming(self.service, now.timestamp() + POLL_S, PAGE)
-        except CoordError as error:
+            upcoming = await self.store.schedules.upcoming(self.service, now.timestamp() + POLL_S, PAGE)
+        except StoreError as error:
             self.note_outage()
             self._report(f"{self.service}/*", error)
             return POLL_S
@@ -196,7 +196,7 @@ class Scheduler:
         if (run := rules.unfinished(schedule)) is None:
             return
         waited_s = (now - max(run.submitted, since)).total_seconds()
-        if (result := await self.coord.result(run.task_id)) is not None:
+        if (result := await self.store.result(run.task_id)) is not None:
             rules.end_run(schedule, run, result.state)
         elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
             # The wait begins anew, or runs would pile up in the queue and all start when it is resumed.
@@ -210,7 +210,7 @@ class Scheduler:
             queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
         except NoTierFits:  # the next publish reports it
             return False
-        return queue in await self.coord.members(PAUSED_QUEUES)
+        return queue in await self.store.members(PAUSED_QUEUES)
 
     async def _publish(self, claimed: Schedule) -> Schedule | None:
         """Publish the outbox, store how far that came, and return the schedule."""
@@ -239,7 +239,7 @@ class Scheduler:
 
     async def _cancel(self, task_id: str, name: str) -> None:
         result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
-        if (await self.coord.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
+        if (await self.store.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
             await tell_cancelled(self.bus, task_id)
 
     def _report(self, schedule_id: str, error: FogError | None) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from fogactors.cluster.plan import Action, Peer, Store, View, majority, plan
+from fogactors.cluster.plan import Action, Peer, StoreView, View, majority, plan
 
 __all__ = ["BLANK", "FAULTS", "Cluster", "Metadata", "Node", "Queue", "State", "Volume"]
 
@@ -473,7 +473,7 @@ def _view(
             )
             for j, how, m, r, says in peers
         ),
-        store=store and Store(master=NAMES[store[0]] if store[0] >= 0 else None, incarnation=store[1]),
+        store=store and StoreView(master=NAMES[store[0]] if store[0] >= 0 else None, incarnation=store[1]),
         incarnation=incarnation,
     )
 

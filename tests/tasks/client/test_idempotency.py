@@ -4,9 +4,9 @@ import anyio
 import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
-from fogactors.errors import BusUnavailable, CoordUnavailable, QueueFull, TaskDefinitionError
+from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.messages import Task
-from fogactors.store import MemoryCoord, MemoryStore
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.client import idempotency
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskEnded
@@ -35,7 +35,7 @@ class Shops:
 
     def __init__(self):
         self.now = 0.0
-        self.store = MemoryStore(lambda: self.now)
+        self.store = Keyspace(lambda: self.now)
         self.open = []
 
     async def __aenter__(self):
@@ -48,11 +48,11 @@ class Shops:
             await submitter.__aexit__(None, None, None)
         await self.broker.__aexit__(None, None, None)
 
-    async def shop(self, wrap=lambda coord: coord):
+    async def shop(self, wrap=lambda store: store):
         bus = MemoryBus(self.broker)
         await bus.open()
-        coord = wrap(MemoryCoord(self.store))
-        submitter = Submitter(bus, coord, Tiers(TIERS), publish_timeout_s=0.1, idempotency_ttl_s=100)
+        store = wrap(MemoryStore(self.store))
+        submitter = Submitter(bus, store, Tiers(TIERS), publish_timeout_s=0.1, idempotency_ttl_s=100)
         self.open.append(await submitter.__aenter__())
         return submitter
 
@@ -133,11 +133,11 @@ async def test_after_a_crash_before_the_publish_the_next_submit_uses_the_same_id
 
 async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_recorded_once():
     async with fog() as system:
-        coord = Hanging(MemoryCoord(system.store), "confirm")
-        async with Submitter(system.bus, coord, system.tiers) as dying:
+        store = Hanging(MemoryStore(system.store), "confirm")
+        async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(tasks.hold.options(idempotency_key="order-7"), "a")
-            assert coord.asked == 1
+            assert store.asked == 1
         await eventually(lambda: tasks.runs["a"] == 1, "the first runs")
         handle = await system.submit(tasks.hold.options(idempotency_key="order-7"), "a")
         assert handle.id.startswith(dying.id)
@@ -150,8 +150,8 @@ async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_reco
 
 async def test_an_ended_task_with_an_unconfirmed_key_is_not_published_again():
     async with fog() as system:
-        coord = Hanging(MemoryCoord(system.store), "confirm")
-        async with Submitter(system.bus, coord, system.tiers) as dying:
+        store = Hanging(MemoryStore(system.store), "confirm")
+        async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(ORDER_7, "a")
         await eventually(lambda: bool(system.store.sizes()["results"]), "it has ended")
@@ -167,11 +167,11 @@ async def test_a_key_is_confirmed_after_the_store_has_recovered():
         class Losing(Hanging):
             def __getattr__(self, name):
                 if name != "confirm" or len(lost) == 3:
-                    return getattr(self._coord, name)
+                    return getattr(self._store, name)
 
                 async def confirm(*args, **kwargs):
                     lost.append(args)
-                    raise CoordUnavailable
+                    raise StoreUnavailable
 
                 return confirm
 
@@ -186,8 +186,8 @@ async def test_a_refused_confirm_is_repeated_until_it_is_permitted():
     async with Shops() as shops:
         refusing = []
 
-        def wrap(coord):
-            refusing.append(Refusing(coord, "confirm"))
+        def wrap(store):
+            refusing.append(Refusing(store, "confirm"))
             return refusing[0]
 
         shop = await shops.shop(wrap)
@@ -204,10 +204,10 @@ async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expir
     it.
     """
     async with fog() as system:
-        coord = Hanging(MemoryCoord(system.store), "confirm")
+        store = Hanging(MemoryStore(system.store), "confirm")
         system.fail_next(tasks.note, ValueError("no"))
         again = ORDER_7.options(retry=RetryPolicy(attempts=3))
-        async with Submitter(system.bus, coord, system.tiers) as dying:
+        async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(again, "a")
         await system.recorder.wait_for(TaskEnded, state="succeeded", attempt=2)
@@ -221,7 +221,7 @@ async def test_without_the_store_nothing_is_published(condition):
     async with Shops() as shops:
         shop = await shops.shop()
         setattr(shops.store, condition, True)
-        with pytest.raises(CoordUnavailable):
+        with pytest.raises(StoreUnavailable):
             await shop.submit(ORDER_7, "a")
         await shop.submit(tasks.note, "b")  # without a key it needs no store
         setattr(shops.store, condition, False)

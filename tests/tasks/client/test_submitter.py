@@ -22,11 +22,11 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.messages import ErrorInfo, Task, TaskResult
-from fogactors.store import Clock, MemoryCoord, MemoryStore
+from fogactors.store import Clock, Keyspace, MemoryStore
 from fogactors.tasks.client import submitter as client
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.client.tracker import Cancellation, Whereabouts
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.registry import Registry
 from fogactors.tasks.task import task
 from fogactors.tasks.tiers import Tiers
@@ -46,7 +46,7 @@ class Alone:
 
     async def record(self, task_id, **fields):
         result = TaskResult(task_id=task_id, name="t", finished=datetime.now(UTC), **fields)
-        await MemoryCoord(self.store).record(result)
+        await MemoryStore(self.store).record(result)
 
     async def queued(self, queue):
         bus, got = MemoryBus(self.broker), []
@@ -57,16 +57,16 @@ class Alone:
 
 
 class alone:  # noqa: N801
-    def __init__(self, wrap=lambda coord: coord):
+    def __init__(self, wrap=lambda store: store):
         self.wrap = wrap
 
     async def __aenter__(self):
         self.broker = MemoryBroker()
         await self.broker.__aenter__()
         self.broker.declare(fog_topology())
-        bus, store = MemoryBus(self.broker), MemoryStore()
+        bus, store = MemoryBus(self.broker), Keyspace()
         await bus.open()
-        self.submitter = Submitter(bus, self.wrap(MemoryCoord(store)), Tiers(TIERS), publish_timeout_s=0.1)
+        self.submitter = Submitter(bus, self.wrap(MemoryStore(store)), Tiers(TIERS), publish_timeout_s=0.1)
         await self.submitter.__aenter__()
         return Alone(self.broker, store, self.submitter)
 
@@ -104,7 +104,7 @@ async def test_a_delayed_task_enters_the_longest_delay_queue_that_is_not_too_lon
 
 
 async def test_without_the_stores_clock_the_broker_enforces_the_deadline():
-    async with alone(lambda _: MemoryCoord(MemoryStore(), Clock())) as it:
+    async with alone(lambda _: MemoryStore(Keyspace(), Clock())) as it:
         await it.submitter.submit(tasks.note.options(deadline_s=0.05), "x")
         await it.submitter.submit(tasks.note.options(delay_s=30), "x")
         await eventually(lambda: it.broker.depths()["dlq"].ready == 1, "the deadline has passed")
@@ -221,7 +221,7 @@ async def test_a_result_is_found_without_its_notification():
 async def test_a_submitter_listens_again_after_the_store_has_recovered(monkeypatch):
     async with fog() as system:
         system.store.away = True
-        async with Submitter(system.bus, MemoryCoord(system.store), system.tiers) as submitter:
+        async with Submitter(system.bus, MemoryStore(system.store), system.tiers) as submitter:
             handle = await submitter.submit(tasks.hold, "a")
             await eventually(lambda: tasks.runs["a"] == 1, "it runs")
             system.store.away = False
@@ -236,7 +236,7 @@ async def test_a_task_defined_at_a_prompt_is_refused():
     @task(name="__main__.greet", registry=Registry())
     def greet() -> None: ...
 
-    submitter = Submitter(AmqpBus("amqp://nowhere"), MemoryCoord(MemoryStore()), Tiers(TIERS))
+    submitter = Submitter(AmqpBus("amqp://nowhere"), MemoryStore(Keyspace()), Tiers(TIERS))
     with pytest.raises(TaskDefinitionError, match=r"put it into a module, or give it the name"):
         await submitter.submit(greet)
 
@@ -247,7 +247,7 @@ async def test_a_timeout_names_the_task_the_time_and_the_reason():
         with pytest.raises(ResultTimeout, match=r"^no result of a-1 within 0\.05 s; it may still run$"):
             await handle.result(0.05)
         it.store.away = True
-        with pytest.raises(ResultTimeout, match="the coordination store is away: the coordination store cannot be"):
+        with pytest.raises(ResultTimeout, match="the store is away: the store cannot be"):
             await handle.result(0.05)
         assert not it.submitter._waiting
 
@@ -262,7 +262,7 @@ async def test_closing_a_submitter_ends_all_waits(names):
         ended.append(task_id)
 
     async with anyio.create_task_group() as waiting:
-        async with alone(lambda coord: Hanging(coord, *names)) as it:
+        async with alone(lambda store: Hanging(store, *names)) as it:
             waiting.start_soon(wait, it.submitter, "a")
             waiting.start_soon(wait, it.submitter, "b")
             await eventually(lambda: len(it.submitter._waiting) == 2, "both wait")
@@ -273,7 +273,7 @@ async def test_closing_a_submitter_ends_all_waits(names):
 
 
 async def test_a_hanging_store_does_not_extend_a_timeout():
-    async with alone(lambda coord: Hanging(coord, "result")) as it:
+    async with alone(lambda store: Hanging(store, "result")) as it:
         with pytest.raises(ResultTimeout):
             await it.submitter.handle("a-1").result(0.1)
 
@@ -290,7 +290,7 @@ class Ended:
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         raise NotImplementedError
 
-    async def where(self, task_id: str) -> Whereabouts:
+    async def where(self, task_id: str) -> TaskStatus:
         raise NotImplementedError
 
 

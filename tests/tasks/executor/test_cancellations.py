@@ -6,9 +6,9 @@ import anyio
 import pytest
 
 from fogactors.core import ActorStarted
-from fogactors.errors import CoordUnavailable
+from fogactors.errors import StoreUnavailable
 from fogactors.messages import Task, TaskResult
-from fogactors.store import MemoryCoord
+from fogactors.store import MemoryStore
 from fogactors.tasks.events import DuplicateResult, TaskEnded
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations
@@ -25,7 +25,7 @@ EXECUTOR = "fogactors/tier-executor-light/executor"
 async def cancel(system, task_id, generation=0):
     """Store a cancellation as a submitter does, without telling the executors. Return the stored state."""
     result = TaskResult(task_id=task_id, name="", state="cancelled", generation=generation, finished=datetime.now(UTC))
-    return (await MemoryCoord(system.store).cancel(result)).state
+    return (await MemoryStore(system.store).cancel(result)).state
 
 
 class Recorded:
@@ -37,7 +37,7 @@ class Recorded:
     async def cancelled(self):
         if self.away:
             self.refused += 1
-            raise CoordUnavailable("away")
+            raise StoreUnavailable("away")
         return dict(self.found)
 
 
@@ -121,17 +121,17 @@ async def test_a_starting_executor_loads_cancellations_again_once_it_gets_comman
     class Early:
         """A store that was asked just before the cancellation."""
 
-        def __init__(self, coord):
-            self._coord = coord
+        def __init__(self, store):
+            self._store = store
 
         def __getattr__(self, name):
-            return getattr(self._coord, name)
+            return getattr(self._store, name)
 
         async def cancelled(self):
             asked.append("cancelled")
             return {} if len(asked) == 1 else {"foreign-1": 0}
 
-    async with fog(wrap_coord=Early) as system:
+    async with fog(wrap_store=Early) as system:
         await eventually(lambda: len(asked) == 2, "it asks again")
         await publish(system, message(tasks.note, b'{"name": "a"}'))
         ended = await system.recorder.wait_for(TaskEnded)
@@ -192,11 +192,11 @@ async def test_a_refresh_is_repeated_after_the_store_did_not_answer():
 async def test_tasks_run_without_the_store_and_cancellations_are_loaded_later():
     hanging = []
 
-    def hang(coord):
-        hanging.append(Hanging(coord, "cancelled"))
+    def hang(store):
+        hanging.append(Hanging(store, "cancelled"))
         return hanging[-1]
 
-    async with fog(wrap_coord=hang, roles=("tier-executor",)) as system:
+    async with fog(wrap_store=hang, roles=("tier-executor",)) as system:
         held = [await system.submit(tasks.hold, name, "all") for name in "abcd"]
         await eventually(lambda: sum(tasks.runs.values()) == 4, "four run, though the store does not say")
         waiting = await system.submit(tasks.note, "waiting")

@@ -93,7 +93,7 @@ async def test_a_failure_caused_by_the_drain_counts_no_attempt():
 
 
 async def test_a_task_being_looked_up_is_handed_back():
-    async with fog(wrap_coord=lambda coord: Hanging(coord, "result"), roles=("tier-executor",)) as system:
+    async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
         system.broker.faults.redeliver("tasks.normal")
         await system.submit(tasks.note, "a")
         await system.recorder.wait_for(TaskEnded)

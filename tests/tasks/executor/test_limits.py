@@ -11,7 +11,7 @@ import pytest
 from fogactors import Service
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
 from fogactors.ops.queues import set_paused
-from fogactors.store import MemoryCoord
+from fogactors.store import MemoryStore
 from fogactors.store.limits import Permit, Wait
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import (
@@ -173,7 +173,7 @@ async def test_a_pause_hands_back_waiting_tasks():
 async def test_waiting_tasks_of_a_paused_queue_are_passed_and_run_after_the_pause():
     shop = Shop(at_once=1)
     async with shop.testing() as fog:
-        queue = MemoryCoord(fog.store), CommandClient(fog.bus), ["tasks.normal"]
+        queue = MemoryStore(fog.store), CommandClient(fog.bus), ["tasks.normal"]
         handles = await shop.submit(3)
         await wait_limited(handles[2])
         await set_paused(*queue, paused=True)
@@ -191,7 +191,7 @@ async def test_a_drain_hands_back_waiting_tasks_and_frees_the_permit():
         await fog.stop()
         await eventually(lambda: fog.ready("tasks.normal") == 3, "all tasks in their queue")
         assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
-        assert await MemoryCoord(fog.store).limits.acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
+        assert await MemoryStore(fog.store).limits.acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
     assert shop.started == [0]
 
 

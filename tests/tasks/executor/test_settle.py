@@ -8,8 +8,7 @@ import pytest
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.messages import Task, TaskResult
-from fogactors.store import MemoryCoord, MemoryStore
-from fogactors.store import breaker as store
+from fogactors.store import Keyspace, MemoryStore, breaker
 from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLettered, TaskEnded
 from fogactors.tasks.executor.settle import announce
 from fogactors.testing.kit import eventually
@@ -46,7 +45,7 @@ async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
 
 
 async def test_a_hanging_store_counts_as_unavailable():
-    async with fog(wrap_coord=lambda coord: Hanging(coord, "record_new", "record"), roles=("tier-executor",)) as system:
+    async with fog(wrap_store=lambda store: Hanging(store, "record_new", "record"), roles=("tier-executor",)) as system:
         handle = await system.submit(tasks.add, 1, 2)
         event = await system.recorder.wait_for(ResultUnrecorded, timeout=3)
         assert "silent for 0.2 s" in event.error
@@ -57,14 +56,14 @@ async def test_a_hanging_store_counts_as_unavailable():
 
 
 async def test_a_hanging_store_delays_few_tasks(monkeypatch):
-    monkeypatch.setattr(store, "ASK_AGAIN_S", 60.0)
+    monkeypatch.setattr(breaker, "ASK_AGAIN_S", 60.0)
     hanging = []
 
-    def hang(coord):
-        hanging.append(Hanging(coord, "record_new", "record", "result"))
+    def hang(store):
+        hanging.append(Hanging(store, "record_new", "record", "result"))
         return hanging[-1]
 
-    async with fog(wrap_coord=hang, roles=("tier-executor",)) as system:
+    async with fog(wrap_store=hang, roles=("tier-executor",)) as system:
         for n in range(40):
             await system.submit(tasks.add, n, 1)
         await system.recorder.wait_for(TaskEnded, count=40)
@@ -79,17 +78,17 @@ async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
     class Deaf:
         """A store that takes results, and answers too late."""
 
-        def __init__(self, coord):
-            self._coord = coord
+        def __init__(self, store):
+            self._store = store
 
         def __getattr__(self, name):
-            return getattr(self._coord, name)
+            return getattr(self._store, name)
 
         async def record_new(self, results, **options):
-            await self._coord.record_new(results, **options)
+            await self._store.record_new(results, **options)
             await anyio.sleep_forever()
 
-    async with fog(wrap_coord=Deaf) as system:
+    async with fog(wrap_store=Deaf) as system:
         handle = await system.submit(tasks.add, 1, 2)
         assert await handle.result(5) == 3
         await settled(system)
@@ -98,9 +97,9 @@ async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
 
 
 async def test_reads_do_not_delay_the_recovery_check(monkeypatch):
-    monkeypatch.setattr(store, "ASK_AGAIN_S", 0.05)
-    coord, told = MemoryCoord(memory := MemoryStore()), []
-    its = store.Store(coord, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60)
+    monkeypatch.setattr(breaker, "ASK_AGAIN_S", 0.05)
+    store, told = MemoryStore(memory := Keyspace()), []
+    its = breaker.GuardedStore(store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60)
     memory.away = True
     assert await its.record(TaskResult(task_id="a-1", name="t", state="failed", finished=datetime.now(UTC))) is None
     memory.away = False
