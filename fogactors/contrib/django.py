@@ -46,8 +46,8 @@ from fogactors.calls import brief, error_info, from_json, read_signature, to_jso
 from fogactors.config.settings import Settings
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
 from fogactors.messages import Priority
-from fogactors.messaging.stores import close_store, make_store
 from fogactors.roundtrip import check_unchanged
+from fogactors.store.connect import close_store, make_store
 from fogactors.store.types import Store
 from fogactors.tasks.task import TaskDef
 

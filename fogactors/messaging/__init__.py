@@ -1,6 +1,6 @@
 """The event bus, task queues and remote calls. All of them use a `Session`."""
 
-from fogactors.messaging.embedded import embedded_broker
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.messaging.event import Event
 from fogactors.messaging.events import EVENT_RETRY, EventBus, Subscription
 from fogactors.messaging.log_events import (

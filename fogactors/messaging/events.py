@@ -32,8 +32,8 @@ from fogactors.messages import Event as WireEvent
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.seen import Seen
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.stores import close_store, make_store
 from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, child
+from fogactors.store.connect import close_store, make_store
 from fogactors.tasks.correlation import causation_id
 from fogactors.tasks.correlation import correlation_id as current_correlation
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy

@@ -24,6 +24,7 @@ import anyio
 
 from fogactors.bus.base import MAX_BODY, Bus, Message
 from fogactors.bus.embedded.client import MemoryBus
+from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.bus.link import link_spec
 from fogactors.core import (
     ActorExited,
@@ -49,7 +50,6 @@ from fogactors.errors import (
     MessageTooLarge,
     StartFailed,
 )
-from fogactors.messaging.embedded import attended, embedded_broker
 from fogactors.messaging.log_events import log_event
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login

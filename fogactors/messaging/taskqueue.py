@@ -46,7 +46,7 @@ from fogactors.errors import (
 from fogactors.messages import Task, TaskResult
 from fogactors.messaging import compat, work
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.stores import NO_STORE, Storeless, close_store, make_store
+from fogactors.store.connect import NO_STORE, Storeless, close_store, make_store
 from fogactors.store.memory import MemoryStore
 from fogactors.store.types import RESULT_TTL_S, Store
 from fogactors.tasks.client.handle import Handle

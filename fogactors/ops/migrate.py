@@ -28,8 +28,8 @@ from fogactors.errors import FogError, QueueFull, TopologyMismatch
 from fogactors.messages import TaskResult
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
-from fogactors.messaging.stores import close_store, make_store
 from fogactors.store import Keyspace, Store
+from fogactors.store.connect import close_store, make_store
 from fogactors.store.schedules import Schedule
 from fogactors.wire.topology import PARKED, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 

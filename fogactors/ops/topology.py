@@ -11,12 +11,12 @@ from urllib.parse import quote, urlencode
 import anyio
 
 from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference, Management
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import BusUnavailable, ConfigError
-from fogactors.messaging.embedded import embedded_broker
 from fogactors.wire.topology import Topology
 
 LOOK_S: Final = 3.0

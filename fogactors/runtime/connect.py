@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager
 from typing import Final, Protocol
 
 from fogactors.bus import Bus, MemoryBroker, MemoryBus, QueueDepth
+from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.journal import Journal
-from fogactors.messaging.embedded import attended, embedded_broker, embedded_store
 from fogactors.store import Keyspace, MemoryStore, Store
+from fogactors.store.connect import embedded_store
 from fogactors.wire import Topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, part_of
 from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK

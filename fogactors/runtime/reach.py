@@ -15,7 +15,7 @@ from fogactors.bus.base import MAX_BODY, Bus
 from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusUnavailable, StoreUnavailable
 from fogactors.messages import Command, ControlReply
-from fogactors.messaging.stores import close_store, make_store
+from fogactors.store.connect import close_store, make_store
 from fogactors.store.types import Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.commands import ANSWER_S, CommandClient

@@ -29,9 +29,9 @@ from fogactors.errors import (
     StoreUnavailable,
     TopologyMismatch,
 )
-from fogactors.messaging.stores import make_store
 from fogactors.runtime.reach import broker_error
 from fogactors.store import Store
+from fogactors.store.connect import make_store
 from fogactors.wire import Topology
 
 LOOK_EVERY_S: Final = 1.0

@@ -602,14 +602,14 @@ class Service:
 
     @asynccontextmanager
     async def _connect(self) -> AsyncGenerator[Link]:
+        from fogactors.bus.embedded.registry import embedded_broker
         from fogactors.core import Events
-        from fogactors.messaging.embedded import embedded_broker
         from fogactors.messaging.log_events import log_event
         from fogactors.messaging.session import Session
-        from fogactors.messaging.stores import close_store, make_store
         from fogactors.roles import WORK
         from fogactors.runtime.program import Program, tiers_of
         from fogactors.service.in_process import Fallback, report_unfinished
+        from fogactors.store.connect import close_store, make_store
         from fogactors.tasks.client.submitter import Submitter
         from fogactors.tasks.schedules.manage import ScheduleClient
 

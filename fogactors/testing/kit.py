@@ -30,13 +30,14 @@ from typing import Any, Final, ParamSpec, TypeVar
 import anyio
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
+from fogactors.bus.embedded.registry import register_broker
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.errors import ActorDead
 from fogactors.messages import TaskResult
-from fogactors.messaging.embedded import name_broker
 from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
 from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
 from fogactors.store import Keyspace, MemoryStore, Store
+from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -245,8 +246,8 @@ async def fog(
     registry = FailingRegistry(registry, failures)
     async with MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None) as broker:
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
-        keyspace = Keyspace()
-        url = name_broker(broker, keyspace)
+        url = register_broker(broker)
+        keyspace = embedded_store(url)
 
         def skip_for_rate(seconds: float) -> bool:
             # An executor holds a task during a short wait, so the broker would never be at rest.

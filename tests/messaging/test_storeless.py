@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fogactors.messages import TaskResult
-from fogactors.messaging.stores import Storeless
+from fogactors.store.connect import Storeless
 
 
 @pytest.mark.asyncio

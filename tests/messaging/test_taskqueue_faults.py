@@ -20,7 +20,7 @@ from fogactors.core import Events
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable
 from fogactors.messages import DeadLetter
 from fogactors.messaging import QueueTask, TaskQueue, embedded_broker
-from fogactors.messaging.embedded import embedded_store
+from fogactors.store.connect import embedded_store
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.events import TaskDeadLettered, TaskEnded, TaskHandedBack, TaskStarted
 from fogactors.tasks.replay import replay_of

@@ -12,9 +12,9 @@ import pytest
 from fogactors import Context, RetryPolicy, Service
 from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
-from fogactors.messaging.embedded import embedded_store
 from fogactors.ops.queues import set_paused
 from fogactors.roles.metrics.totals import Totals
+from fogactors.store.connect import embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult

@@ -13,8 +13,8 @@ import pytest_asyncio
 import redis
 from anyio.from_thread import start_blocking_portal
 
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.embedded.server import serve
-from fogactors.messaging.embedded import embedded_broker
 from fogactors.messaging.session import Session
 from fogactors.messaging.store_client import ServedStore
 from fogactors.messaging.store_server import serving_store

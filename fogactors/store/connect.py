@@ -7,10 +7,11 @@ from contextlib import asynccontextmanager
 from typing import Final, overload
 
 import anyio
+from anyio.lowlevel import RunVar
 
+from fogactors.bus.embedded.registry import per_loop
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskResult
-from fogactors.messaging.embedded import embedded_store
 from fogactors.store.clock import Clock
 from fogactors.store.memory import Keyspace, MemoryStore
 from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, UNCOUNTED, AttemptStart, Claim, Notices, Recorded, Store
@@ -18,6 +19,13 @@ from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
 NO_STORE: Final = "it has no store; give it one: store='redis://...', or the URL of `fogactors up`"
+
+_keyspaces: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
+
+
+def embedded_store(url: str = MEMORY) -> Keyspace:
+    """Return the keyspace of a `memory://` URL in the running event loop."""
+    return per_loop(_keyspaces).setdefault(url, Keyspace())
 
 
 @overload

@@ -1,4 +1,4 @@
-"""The brokers and stores behind `memory://`: one for each URL in an event loop.
+"""The brokers behind `memory://`: one for each URL in an event loop.
 
 A broker runs while it has connections, and lives as long as its loop: messages in durable queues are kept between two
 connections. `memory://` and `memory://shop` are two brokers.
@@ -14,14 +14,12 @@ from anyio.lowlevel import RunVar
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.core.owner import OwnedTaskGroup
-from fogactors.store.memory import Keyspace
 from fogactors.wire.topology import Topology, fog_topology
 from fogactors.wire.url import MEMORY
 
 T = TypeVar("T")
 
 _brokers: RunVar[dict[str, MemoryBroker]] = RunVar("fogactors embedded brokers")
-_stores: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
 
 
 def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> MemoryBroker:
@@ -31,27 +29,22 @@ def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> Memo
         url: `memory://<name>`.
         topology: the topology of a new broker; by default the system's.
     """
-    brokers = _of_loop(_brokers)
+    brokers = per_loop(_brokers)
     if url not in brokers:
         broker = brokers[url] = MemoryBroker()
         broker.declare(topology or fog_topology())
     return brokers[url]
 
 
-def embedded_store(url: str = MEMORY) -> Keyspace:
-    """Return the store of a URL in the running event loop."""
-    return _of_loop(_stores).setdefault(url, Keyspace())
-
-
-def name_broker(broker: MemoryBroker, store: Keyspace) -> str:
-    """Return a new `memory://` URL for an existing broker and store."""
+def register_broker(broker: MemoryBroker) -> str:
+    """Return a new `memory://` URL for an existing broker."""
     url = f"{MEMORY}{id(broker):x}"
-    _of_loop(_brokers)[url] = broker
-    _of_loop(_stores)[url] = store
+    per_loop(_brokers)[url] = broker
     return url
 
 
-def _of_loop(holder: RunVar[dict[str, T]]) -> dict[str, T]:
+def per_loop(holder: RunVar[dict[str, T]]) -> dict[str, T]:
+    """Return the running event loop's dictionary, creating it on first use."""
     try:
         return holder.get()
     except LookupError:
