@@ -17,7 +17,8 @@ x-roles: &roles
 
 x-where: &where
   FOGACTORS_BUS__URL: amqp://rabbitmq1,rabbitmq2,rabbitmq3/%2Ffog
-  FOGACTORS_STORE__URL: redis://redis:6379/0
+  # The old name of [store] url: older images reject the new one, and existing override files replace this one.
+  FOGACTORS_COORD__URL: redis://redis:6379/0
 
 x-logins: &logins
   FOGACTORS_USERS__ADMIN__LOGIN: ${MQ_ADMIN_USER:-admin}

@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal
 
+from fogactors.config.load import env_name
+from fogactors.config.obsolete import RENAMED
 from fogactors.config.settings import Settings, conflicts
 from fogactors.errors import FogError
 from fogactors.roles.base import DRAIN_MARGIN_S
@@ -38,9 +40,14 @@ class Finding:
 def check(settings: Settings) -> list[Finding]:
     """Return all problems, errors first. Imports the task modules."""
     findings = [Finding("error", keys[0], text) for keys, text in conflicts(settings)]
-    for rule in (_shutdown, _heartbeat, _ports, _backoff, _results, unimportable, overlong):
+    for rule in (_shutdown, _heartbeat, _ports, _backoff, _results, _obsolete, unimportable, overlong):
         findings.extend(rule(settings))
     return sorted(findings, key=lambda finding: finding.level)
+
+
+def _obsolete(settings: Settings) -> Iterator[Finding]:
+    for written, key in settings.obsolete.items():
+        yield Finding("warning", written, f"renamed to {RENAMED[key]} ({env_name(RENAMED[key])}); both names work")
 
 
 def _shutdown(settings: Settings) -> Iterator[Finding]:

@@ -18,11 +18,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass
 from functools import cache
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import inspect
 
+from fogactors.config.obsolete import RENAMED
 from fogactors.errors import ConfigError
 
 _PREFIX: Final = "FOGACTORS_"
@@ -53,16 +55,36 @@ def dotted(*parts: str) -> str:
     return ".".join(f'"{part}"' if _NO_WORD.search(part) else part for part in parts if part)
 
 
-def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the root's arguments, and the source of each dotted key: `default`, the path, or a variable. Raises
-    `ConfigError`."""
+def _spellings(key: str) -> list[str]:
+    return [key, *(old for old, new in RENAMED.items() if new == key)]
+
+
+def _variables(*keys: str) -> list[str]:
+    return [name + suffix for name in map(env_name, keys) for suffix in ("", "_FILE")]
+
+
+def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
+    """Return a copy of `env` that sets these dotted keys, without their other variables. `None` values are skipped."""
+    result = dict(env)
+    for key, value in values.items():
+        if value is not None:
+            for name in _variables(*_spellings(key)):
+                result.pop(name, None)
+            result[env_name(key)] = value
+    return result
+
+
+def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[str, Any]:
+    """Return the arguments for `root`: its tables, `provenance` and `obsolete`. Raises `ConfigError`."""
     reader = _Reader(root, str(path), env)
     tables = reader.tables(root(), {} if path is None else _parse(path))
-    for name in sorted(env):
+    obsolete = {name: key for key in RENAMED for name in _variables(key) if name in env}
+    for name in sorted(env.keys() - obsolete):
         known = name in reader.variables or name.removesuffix("_FILE") in reader.variables
         if not known and name.startswith(_PREFIX) and "__" in name and not name.startswith(_IGNORED):
             raise ConfigError(f"{name}: unknown setting{_hint(name, reader.variables)}")
-    return tables, reader.provenance
+    obsolete |= {key: key for key in reader.obsolete}
+    return tables | {"provenance": MappingProxyType(reader.provenance), "obsolete": MappingProxyType(obsolete)}
 
 
 def _parse(path: Path) -> dict[str, Any]:
@@ -115,11 +137,14 @@ class _Reader:
     env: Mapping[str, str]
     provenance: dict[str, str] = field(default_factory=dict[str, str])
     variables: dict[str, None] = field(default_factory=dict[str, None])
+    obsolete: dict[str, object] = field(default_factory=dict[str, object])
 
     def tables(self, default: object, document: Mapping[str, object]) -> dict[str, Any]:
         hints = {key: hint for key, hint in _hints(self.root).items() if is_dataclass(hint) or _row_type(hint)}
         for name, content in document.items():
-            if name not in hints:
+            if any(key.startswith(f"{name}.") for key in RENAMED):
+                self._extract_obsolete(name, self._content(name, content), is_current=name in hints)
+            elif name not in hints:
                 raise self._unknown("", name, content)
         found: dict[str, Any] = {}
         for name, hint in hints.items():
@@ -128,6 +153,13 @@ class _Reader:
             else:
                 found[name] = self._table(hint, name, getattr(default, name), document.get(name, {}))
         return found
+
+    def _extract_obsolete(self, name: str, table: dict[str, object], *, is_current: bool) -> None:
+        for key in list(table):
+            if (full := f"{name}.{key}") in RENAMED:
+                self.obsolete[full] = table.pop(key)
+            elif not is_current:
+                raise self._unknown(name, key, table[key])
 
     def _rows(self, kind: Any, name: str, default: Iterable[Any], content: object) -> Iterator[Any]:
         if content is None:
@@ -180,18 +212,29 @@ class _Reader:
 
     def _given(self, full: str, hint: Any, table: Mapping[str, object], key: str) -> tuple[Any, str] | None:
         """Return a value and its source; None: it is not set."""
-        variable = env_name(full)
-        secret = f"{variable}_FILE"
-        self.variables[variable] = None
-        if variable in self.env and secret in self.env:
-            raise ConfigError(f"{secret}: {variable} is set as well; set one of them")
-        if variable in self.env:
-            return _convert(full, hint, self.env[variable], variable, is_text=True), variable
-        if secret in self.env:
-            return _convert(full, hint, _secret(secret, self.env[secret]), secret, is_text=True, is_secret=True), secret
-        if key in table:
-            return _convert(full, hint, table[key], self.file), self.file
-        return None
+        self.variables[env_name(full)] = None
+        found = list(self._from_env(full, hint)) or list(self._from_file(full, hint, table.get(key)))
+        for value, source in found[1:]:
+            if value != found[0][0]:
+                raise wrong(found[0][1], full, f"{source} sets a different value under the old name; set only one")
+        return found[0] if found else None
+
+    def _from_env(self, key: str, hint: Any) -> Iterator[tuple[Any, str]]:
+        for variable, secret in map(_variables, _spellings(key)):
+            if variable in self.env and secret in self.env:
+                raise ConfigError(f"{secret}: {variable} is set as well; set one of them")
+            if variable in self.env:
+                yield _convert(key, hint, self.env[variable], variable, is_text=True), variable
+            if secret in self.env:
+                text = _secret(secret, self.env[secret])
+                yield _convert(key, hint, text, secret, is_text=True, is_secret=True), secret
+
+    def _from_file(self, key: str, hint: Any, value: object) -> Iterator[tuple[Any, str]]:
+        if value is not None:
+            yield _convert(key, hint, value, self.file), self.file
+        for old in self.obsolete.keys() & _spellings(key):
+            source = "{} ([{}] {})".format(self.file, *old.split("."))
+            yield _convert(key, hint, self.obsolete[old], source), source
 
     def _unknown(self, table: str, key: str, content: object, here: Iterable[str] = ()) -> ConfigError:
         known = list(_keys(self.root, ""))

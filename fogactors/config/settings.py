@@ -20,7 +20,7 @@ from urllib.parse import quote, urlencode, urlsplit
 from msgspec import Meta
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.config.load import dotted, load_tables, wrong
+from fogactors.config.load import dotted, load_tables, override, wrong
 from fogactors.config.topology import (
     Conflict,
     ExchangeSettings,
@@ -352,6 +352,7 @@ class Settings:
 
     Attributes:
         provenance: The source of each dotted key: `default`, the file's path, or a variable. Comparisons ignore it.
+        obsolete: The obsolete variables and file keys that are set, each with its key in `fogactors.config.obsolete`.
     """
 
     node: NodeSettings = field(default_factory=NodeSettings)
@@ -380,6 +381,7 @@ class Settings:
     shutdown: ShutdownSettings = ShutdownSettings()
     log: LogSettings = LogSettings()
     provenance: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
+    obsolete: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
 
     def items(self) -> Iterator[tuple[str, object]]:
         """Yield each dotted key with its value, such as `executor.drain_s`, `tiers.light.cpu` and
@@ -388,7 +390,7 @@ class Settings:
             if isinstance(rows := getattr(self, table.name), tuple):
                 for row in cast("tuple[Any, ...]", rows):
                     yield from _items(dotted(table.name, row.name), row, without="name")
-            elif table.name != "provenance":
+            elif is_dataclass(rows):
                 yield from _items(table.name, getattr(self, table.name))
 
     @property
@@ -427,8 +429,7 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
     """
     if path is None and (Path(DEFAULT_FILE).exists() or not default_ok):
         path = Path(DEFAULT_FILE)
-    tables, provenance = load_tables(Settings, path, env)
-    settings = _with_url(Settings(**tables, provenance=MappingProxyType(provenance)), env.get(URL_VARIABLE, ""))
+    settings = _with_url(Settings(**load_tables(Settings, path, env)), env.get(URL_VARIABLE, ""))
     for keys, text in conflicts(settings):
         # Name the source of a key that was set, not of a default.
         source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
@@ -438,12 +439,7 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
 
 def with_urls(env: Mapping[str, str], *, bus: str | None = None, store: str | None = None) -> dict[str, str]:
     """Return the environment with these URLs instead of its own, where they are given."""
-    found = dict(env)
-    for table, url in (("BUS", bus), ("STORE", store)):
-        if url is not None:
-            found.pop(f"FOGACTORS_{table}__URL_FILE", None)
-            found[f"FOGACTORS_{table}__URL"] = url
-    return found
+    return override(env, {"bus.url": bus, "store.url": store})
 
 
 def _with_url(settings: Settings, url: str) -> Settings:

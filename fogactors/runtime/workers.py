@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import anyio
 
+from fogactors.config.load import override
 from fogactors.config.settings import Settings
 from fogactors.core import Actor, Backoff, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
@@ -65,14 +66,12 @@ class CommandActor(Actor[Any]):
 def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
     """Return a tree with an executor for each tier and a reaper, each in a process that is restarted when it ends."""
     ours = {
-        "FOGACTORS_BUS__URL": settings.bus.url,
-        "FOGACTORS_STORE__URL": settings.store.url,
-        "FOGACTORS_LOG__LEVEL": settings.log.level,
-        "FOGACTORS_PROBE__PORT": "0",  # several processes cannot share a port, and these are supervised
+        "bus.url": settings.bus.url,
+        "store.url": settings.store.url,
+        "log.level": settings.log.level,
+        "probe.port": "0",  # several processes cannot share a port, and these are supervised
     }
-    env = {**os.environ, **ours}
-    for name in ours:
-        env.pop(f"{name}_FILE", None)  # the settings have its value already
+    env = override(os.environ, ours)
     before = ("--config", config) if config else ()
     imports = tuple(word for module in modules for word in ("--import", module))
     roles = [("dlq-reaper", ("run", "dlq-reaper"))]

@@ -13,6 +13,7 @@ from fogactors.config.settings import DEFAULT_TIERS, Settings, load
 from fogactors.errors import ConfigError
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"
+UNCOMMENTED = re.sub(r"(?m)^#(?=\S)", "", SAMPLE.read_text())
 
 TIER = "cpu = 1\nmemory_mb = 512\nslots = 1\n"
 
@@ -39,12 +40,12 @@ def error(text: str = "", env: dict[str, str] | None = None) -> str:
 
 
 def test_sample_says_the_defaults():
-    assert load(SAMPLE, {}, default_ok=False) == Settings()
+    assert load(SAMPLE, {}, default_ok=False) == read(UNCOMMENTED) == Settings()
 
 
 def test_sample_has_every_key_with_a_comment():
     table, commented, keys = "", False, []
-    for line in SAMPLE.read_text().splitlines():
+    for line in UNCOMMENTED.splitlines():
         if line.startswith("["):
             table = line.strip("[]")
         elif found := re.match(r"(\w+) = ", line):
@@ -56,7 +57,7 @@ def test_sample_has_every_key_with_a_comment():
 
 def test_sample_names_each_default_rightly():
     """The default in a comment is the value below it."""
-    pairs = re.findall(r"Default: (.*?)(?: \(\d+ .iB\))?\.\n\w+ = (.*)\n", SAMPLE.read_text())
+    pairs = re.findall(r"Default: (.*?)(?: \(\d+ .iB\))?\.\n\w+ = (.*)\n", UNCOMMENTED)
     assert len(pairs) == len(list(Settings().items()))
     for said, written in pairs:
         assert tomllib.loads(f"x = {said}") == tomllib.loads(f"x = {written}"), said
