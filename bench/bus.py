@@ -46,8 +46,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import RESULTS, TASKS, Binding, Exchange, Queue, Topology, task_key, task_queue

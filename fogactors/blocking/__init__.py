@@ -11,8 +11,8 @@ from fogactors.blocking.program import run
 from fogactors.messaging.compat import Task, TaskStatus
 from fogactors.messaging.event import Event
 from fogactors.messaging.taskqueue import QueueTask
-from fogactors.tasks.correlation import correlated, correlation_id
 from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
+from fogactors.tasks.tracing import correlated, correlation_id
 
 __all__ = [
     "Event",

@@ -44,7 +44,7 @@ from fogactors.runtime.connect import role_body
 from fogactors.runtime.reach import open_bus, open_store
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import Store
-from fogactors.tasks.registry import default_registry
+from fogactors.tasks.task import default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode
 

@@ -50,7 +50,7 @@ from fogactors.runtime.program import Program
 from fogactors.runtime.workers import stop_with
 from fogactors.service.service import Service, connecting_by_themselves, find_service
 from fogactors.store.schedules import service_of
-from fogactors.tasks.registry import default_registry
+from fogactors.tasks.task import default_registry
 
 Sync = Literal["full", "normal"]
 

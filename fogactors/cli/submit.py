@@ -35,8 +35,7 @@ from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.service.service import Service, connecting_by_themselves, find_service
 from fogactors.tasks.client.submitter import Handle, Submitter
-from fogactors.tasks.registry import default_registry
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.task import TaskDef, default_registry
 
 EXIT_FAILED = 1
 

@@ -18,8 +18,7 @@ from fogactors.config.settings import Settings, conflicts
 from fogactors.errors import FogError
 from fogactors.roles.base import DRAIN_MARGIN_S
 from fogactors.service.service import Service
-from fogactors.tasks.registry import Registry, default_registry
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_long
 

@@ -35,9 +35,9 @@ from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
 from fogactors.store.schedules import Missed, Overlap, Timing
 from fogactors.store.steps import STEP_TTL_S
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.deadletter import DlqPolicy
 from fogactors.tasks.history import HistoryConfig
-from fogactors.tasks.limits import LEASE_S
-from fogactors.tasks.replay import DlqPolicy
+from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, longest_s
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User

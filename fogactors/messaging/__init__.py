@@ -16,8 +16,8 @@ from fogactors.messaging.session import Session
 from fogactors.messaging.subscriber import EventStats
 from fogactors.messaging.taskqueue import TASK_RETRY, QueueTask, TaskQueue
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.correlation import correlated, correlation_id
 from fogactors.tasks.retry import PermanentError, RetryableError
+from fogactors.tasks.tracing import correlated, correlation_id
 
 __all__ = [
     "EVENT_RETRY",

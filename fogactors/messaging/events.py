@@ -30,15 +30,13 @@ from fogactors.core.signals import stop_signal
 from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, TopologyMismatch, WireError
 from fogactors.messages import Event as WireEvent
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
-from fogactors.messaging.seen import Seen
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, child
+from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, Seen, child
 from fogactors.store.connect import close_store, make_store
-from fogactors.tasks.correlation import causation_id
-from fogactors.tasks.correlation import correlation_id as current_correlation
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
-from fogactors.tasks.tracing import sending
+from fogactors.tasks.tracing import causation_id, sending
+from fogactors.tasks.tracing import correlation_id as current_correlation
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH, Binding, Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY

@@ -41,8 +41,7 @@ from fogactors.messages import RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.rpc_server import check_exchanges, check_service, service_queue
 from fogactors.messaging.session import Connected, Session
-from fogactors.tasks.correlation import causation_id, correlation_id
-from fogactors.tasks.tracing import sending
+from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC

@@ -49,8 +49,7 @@ from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.threads import Place, Threads
-from fogactors.tasks.correlation import join
-from fogactors.tasks.tracing import handling
+from fogactors.tasks.tracing import handling, join
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Exchange, Queue, Topology
 

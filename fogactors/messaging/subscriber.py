@@ -19,11 +19,12 @@ from __future__ import annotations
 import inspect
 import math
 import secrets
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 import anyio
 from msgspec.structs import replace
@@ -32,19 +33,18 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.core import ChildSpec
-from fogactors.errors import BusError, TimeLimitExceeded, WireError
+from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason
 from fogactors.messages import Event as WireEvent
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
-from fogactors.messaging.seen import Seen
 from fogactors.messaging.threads import Place, Threads
-from fogactors.tasks.correlation import join
+from fogactors.store.types import Store
 from fogactors.tasks.deadletter import publish_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, step_for, told_traceback
 from fogactors.tasks.times import longest_s
-from fogactors.tasks.tracing import handling
+from fogactors.tasks.tracing import handling, join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Topology, retry_exchange
@@ -59,6 +59,14 @@ DRAIN_S: Final = 10.0
 """How long handlers may run on when the subscription stops."""
 REFUSED_S: Final = 5.0
 """The longest pause before a message that the broker refuses is published again."""
+
+MAX_SEEN: Final = 100_000
+"""Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""
+STORE_TIMEOUT_S: Final = 0.5
+LATER_S: Final = 1.0
+"""How long a store that did not answer is not asked again: each question delays an event."""
+
+T = TypeVar("T")
 
 
 class EventHandler:
@@ -114,6 +122,99 @@ class EventHandler:
         """Return the error of a run that took too long."""
         runs_on = "" if place is None else "; it is a thread and cannot be stopped, so it may still run"
         return TimeLimitExceeded(f"{self.name} ran longer than {self.timeout:g} s{runs_on}")
+
+
+class Seen:
+    """The events that one subscription has handled, used to drop duplicates.
+
+    Memory is enough for a group of one process. Several processes share their events through the store, at two calls
+    per event. An unavailable store lets duplicates through and blocks nothing.
+
+    An event is marked only after its handler has returned, because a crash would otherwise lose it. Two copies that
+    reach two processes at the same moment are therefore both handled.
+
+    Args:
+        name: of the subscription, in the store.
+        window_s: how long an event is remembered; with 0 it is not.
+        store: the store.
+        clock: returns seconds.
+        most: how many events are kept in memory.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        window_s: float,
+        store: Store | None = None,
+        *,
+        clock: Callable[[], float] = anyio.current_time,
+        most: int = MAX_SEEN,
+    ) -> None:
+        self._name = name
+        self._window_s = window_s
+        self._store = store if window_s > 0 else None
+        self._clock = clock
+        self._most = most
+        self._me = secrets.token_hex(8)
+        self._until: OrderedDict[str, float] = OrderedDict()
+        self._holder: dict[str, str] = {}
+        self._ask_again_at = 0.0
+
+    async def handled(self, event_id: str) -> bool:
+        """Tell whether this process has handled an event, or another one according to the store."""
+        self._forget()
+        if event_id in self._until:
+            return True
+        store = self._store
+        if store is None:
+            return False
+        claim = await self._ask(lambda: store.claim(self._key(event_id), self._me, ttl_s=self._window_s))
+        if claim is None:
+            return False
+        if claim.confirmed:
+            self._remember(event_id)
+            return True
+        self._holder[event_id] = (
+            claim.task_id
+        )  # the claim may be of a process that crashed; `mark` confirms it all the same
+        return False
+
+    async def mark(self, event_id: str) -> None:
+        """Remember an event as handled."""
+        self._remember(event_id)
+        store, holder = self._store, self._holder.pop(event_id, None)
+        if store is not None and holder is not None:
+            await self._ask(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
+
+    def leave(self, event_id: str) -> None:
+        """Forget the claim of an event that was not handled."""
+        self._holder.pop(event_id, None)
+
+    def _key(self, event_id: str) -> str:
+        return f"{self._name} {event_id}"
+
+    def _remember(self, event_id: str) -> None:
+        if self._window_s > 0:
+            self._until[event_id] = self._clock() + self._window_s
+            self._until.move_to_end(event_id)
+            self._forget()
+
+    def _forget(self) -> None:
+        now = self._clock()
+        while self._until and (next(iter(self._until.values())) <= now or len(self._until) > self._most):
+            self._until.popitem(last=False)
+
+    async def _ask(self, question: Callable[[], Awaitable[T]]) -> T | None:
+        """Return the store's answer, or `None` when it is unavailable."""
+        now = anyio.current_time()
+        if now < self._ask_again_at:
+            return None
+        try:
+            with anyio.fail_after(STORE_TIMEOUT_S):
+                return await question()
+        except (StoreError, TimeoutError):
+            self._ask_again_at = now + LATER_S
+            return None
 
 
 @dataclass(slots=True)

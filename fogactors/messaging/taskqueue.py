@@ -55,9 +55,8 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.context import Reporting, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
-from fogactors.tasks.task import Mode, TaskDef, TaskOptions
+from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
 from fogactors.tasks.times import UNKNOWN_FOR_S, longest_s
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES, Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY

@@ -9,13 +9,13 @@ from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
 from fogactors.messages import PRIORITIES, Command, Control, Priority, Task
 from fogactors.store.types import Store
-from fogactors.tasks import control
+from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import KILL_S, TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import Cancel, Inspect, Refresh, TaskWhere, Where
 from fogactors.tasks.routes import Route
+from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire.work import work_delay_queue, work_queue
 
@@ -72,20 +72,20 @@ def executor(
 def listener(bus: Bus, node: str, role: str, worker: Ref[object]) -> ChildSpec:
     """Return the actor that receives questions about tasks and cancellations, and asks the worker."""
 
-    async def where(_: control.ControlActor, command: Control) -> TaskWhere | None:
+    async def where(_: ControlActor, command: Control) -> TaskWhere | None:
         return await worker.ask(Where(command.task_id or ""))
 
-    async def cancel(_: control.ControlActor, command: Control) -> TaskWhere | None:
+    async def cancel(_: ControlActor, command: Control) -> TaskWhere | None:
         return await worker.ask(Cancel(command.task_id or ""))
 
-    async def refresh(_: control.ControlActor) -> None:
+    async def refresh(_: ControlActor) -> None:
         # A task may have been cancelled after the worker asked the store and before this actor listened.
         await worker.ask(Refresh())
 
-    handlers: dict[Command, control.CommandHandler] = {
+    handlers: dict[Command, CommandHandler] = {
         "cancel": cancel,
         "where": where,
         "refresh": lambda actor, _: refresh(actor),
         "inspect": lambda _, __: worker.ask(Inspect()),
     }
-    return control.child(bus, node, role, handlers, refresh)
+    return control_child(bus, node, role, handlers, refresh)

@@ -41,9 +41,8 @@ from fogactors.errors import (
 from fogactors.messages import DeadLetter, DeadLetterFate, LetterState, Reason, Task
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import Store
-from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, FATE_TYPE, publish_fate
+from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, FATE_TYPE, Replay, publish_fate, replay_of
 from fogactors.tasks.history import HistoryWriter
-from fogactors.tasks.replay import Replay, replay_of
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
 from fogactors.wire.topology import DLQ, PARKED, TASKS

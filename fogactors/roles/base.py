@@ -15,13 +15,13 @@ from fogactors.messages import Command, Control
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
 from fogactors.store.types import Store
-from fogactors.tasks import control
+from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
+from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.replay import DlqConfig
+from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import utc_now
 
@@ -99,8 +99,8 @@ def controlled(
     id: str,  # noqa: A002
     bus: Bus,
     *children: ChildSpec,
-    commands: Mapping[Command, control.CommandHandler] | None = None,
-    on_listening: Callable[[control.ControlActor], Awaitable[None]] | None = None,
+    commands: Mapping[Command, CommandHandler] | None = None,
+    on_listening: Callable[[ControlActor], Awaitable[None]] | None = None,
 ) -> SupervisorSpec:
     """Return the tree of a role: its link, its children, and last the actor that receives commands.
 
@@ -108,11 +108,11 @@ def controlled(
     them.
     """
 
-    async def drain(_: control.ControlActor, __: Control) -> None:
+    async def drain(_: ControlActor, __: Control) -> None:
         context.request_stop()
 
-    known: dict[Command, control.CommandHandler] = {"drain": drain, **(commands or {})}
-    return with_link(context, id, bus, *children, control.child(bus, context.node, id, known, on_listening))
+    known: dict[Command, CommandHandler] = {"drain": drain, **(commands or {})}
+    return with_link(context, id, bus, *children, control_child(bus, context.node, id, known, on_listening))
 
 
 def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002

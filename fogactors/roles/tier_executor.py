@@ -8,7 +8,7 @@ from typing import Any, Final
 from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.messages import Command, Control
 from fogactors.roles.base import DRAIN_MARGIN_S, RoleContext, controlled
-from fogactors.tasks.control import CommandHandler, ControlActor
+from fogactors.tasks.commands import CommandHandler, ControlActor
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.inspection import Signature, signature_of
 from fogactors.tasks.requests import Cancel, Inspect, Pause, PauseState, Refresh, Resume, Where

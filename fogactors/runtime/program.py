@@ -39,14 +39,14 @@ from fogactors.runtime.connect import Embedded, Services, part_for, role_body
 from fogactors.store import Store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.registry import Registry, default_registry
-from fogactors.tasks.replay import DlqConfig, DlqPolicy
 from fogactors.tasks.routes import ServiceRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
+from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire import Topology
 

@@ -15,8 +15,8 @@ from fogactors.messages import Task
 from fogactors.messaging.event import group_queue
 from fogactors.runtime.discovery import find
 from fogactors.store import Store
-from fogactors.tasks.correlation import causation_id
 from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 

@@ -64,13 +64,11 @@ from fogactors.errors import (
 )
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.correlation import correlation_id
 from fogactors.tasks.process.frames import is_worker_process
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.resources import Resource, Use, opened, with_resources
 from fogactors.tasks.slot import waiting
-from fogactors.tasks.task import AsyncTaskDef, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
-from fogactors.tasks.tracing import traced
+from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
+from fogactors.tasks.tracing import correlation_id, traced
 
 if TYPE_CHECKING:
     from types import TracebackType

@@ -1,21 +1,31 @@
-"""The sending side of commands: publish a command to the running roles, and collect their answers.
+"""Commands to running roles: `CommandClient` sends them and `ControlActor` executes them.
 
-The number of answers is not known in advance. So they are collected for a fixed time, or until there are enough.
+Each command has a dedicated exchange, and the broker's permissions determine who may publish to it. A role therefore
+ignores a command that arrives through another exchange.
+
+A role has a command queue only while it is connected, so it must store any lasting effect, such as a pause, itself.
+The client cannot know how many roles will reply, and collects replies for a fixed time or until it has enough.
 """
 
 from __future__ import annotations
 
 import itertools
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Final
+from typing import Any, Final
 
 import anyio
+import msgspec
+from msgspec import Raw
 
 from fogactors.bus.base import Bus, Consumer, Delivery, Message
-from fogactors.errors import AccessRefused, BusUnavailable, WireError
+from fogactors.bus.consuming import ConsumerActor
+from fogactors.calls import brief, error_info
+from fogactors.core import ChildSpec
+from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, WireError
 from fogactors.messages import Command, Control, ControlReply
 from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.codec import decode, encode
@@ -29,6 +39,12 @@ PREFETCH: Final = 10_000
 """Unsettled answers of all commands that wait. They are acknowledged when a command is done."""
 
 Enough = Callable[[list[ControlReply]], bool]
+
+CommandHandler = Callable[["ControlActor", Control], Awaitable[Any]]
+"""Carries out a command in a role. The result is the `data` of the answer. Raises `ActorError`."""
+
+COMMAND_PREFETCH: Final = 16
+REPLY_TIMEOUT_S: Final = 2.0
 
 
 @dataclass(slots=True)
@@ -167,3 +183,98 @@ class CommandClient:
         unsettled, self._unsettled = self._unsettled, []
         for delivery in unsettled:
             await delivery.ack()
+
+
+async def _ping(actor: ControlActor, _: Control) -> None:
+    del actor
+
+
+async def _tree(actor: ControlActor, _: Control) -> Any:
+    return actor.ctx.system.tree()
+
+
+_COMMON: Final[dict[Command, CommandHandler]] = {"ping": _ping, "tree": _tree}
+
+
+class ControlActor(ConsumerActor):
+    """The actor that receives commands, as the last child of a role's supervision tree.
+
+    Args:
+        bus: the connection.
+        node: the node's name.
+        role: the role's name.
+        handlers: the commands that this role knows besides `ping` and `tree`. It ignores all others.
+        on_listening: called when the actor has subscribed.
+    """
+
+    def __init__(
+        self,
+        bus: Bus,
+        node: str,
+        role: str,
+        handlers: dict[Command, CommandHandler],
+        on_listening: Callable[[ControlActor], Awaitable[None]] | None = None,
+    ) -> None:
+        super().__init__(bus)
+        self._node = node
+        self._role = role
+        self._handlers = _COMMON | handlers
+        self._on_listening = on_listening
+
+    async def run(self) -> None:
+        # A new name each time: after a lost connection the broker may keep the old queue for a while.
+        name = control_queue(self.bus.user, self._node, self._role, secrets.token_hex(4))
+        exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
+        queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
+        await self.consume(
+            queue, self.put, COMMAND_PREFETCH
+        )  # with a full mailbox the operator sees that it did not answer
+        if self._on_listening is not None:
+            with suppress(ActorError):  # the other actor is down, and loads everything when it starts
+                await self._on_listening(self)
+        await super().run()
+
+    async def on_message(self, message: Delivery) -> None:
+        await self._carry_out(message)
+        await message.ack()
+
+    async def _carry_out(self, delivery: Delivery) -> None:
+        try:
+            control = decode(delivery.body, Control, delivery.content_type)
+        except WireError:
+            return  # a dead letter from every role would not help anybody
+        handler = self._handlers.get(control.command)
+        if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_meant(control):
+            return
+        reply = ControlReply(
+            id=control.id, command=control.command, node=self._node, role=self._role, at=datetime.now(UTC)
+        )
+        try:
+            reply.data = Raw(msgspec.json.encode(await handler(self, control)))
+        except ActorError as error:
+            reply.error = str(error)
+        except Exception as error:  # a failed command must not end this actor
+            reply.error = brief(error_info(error))
+        if control.reply_to:
+            message = Message(encode(reply), type="control_reply", correlation_id=control.id, persistent=False)
+            try:
+                await self.bus.publish(REPLIES, control.reply_to, message, mandatory=False, timeout=REPLY_TIMEOUT_S)
+            except BusError:
+                return  # the client has its own deadline
+
+    def _is_meant(self, control: Control) -> bool:
+        # `tier-executor` means all tiers, `tier-executor-light` one, of all services. With `=` it is the whole name.
+        role = control.role
+        right_role = role is None or self._role == role.removeprefix("=") or self._role.startswith(f"{role}-")
+        return right_role and control.node in (None, self._node)
+
+
+def control_child(
+    bus: Bus,
+    node: str,
+    role: str,
+    handlers: dict[Command, CommandHandler],
+    on_listening: Callable[[ControlActor], Awaitable[None]] | None = None,
+) -> ChildSpec:
+    """Return the spec of a `ControlActor`."""
+    return ChildSpec(id="control", factory=lambda: ControlActor(bus, node, role, handlers, on_listening), mailbox=256)

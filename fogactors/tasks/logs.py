@@ -12,8 +12,7 @@ from typing import IO, Any, Final
 import msgspec
 from msgspec import Struct
 
-from fogactors.tasks.correlation import causation_id, correlation_id
-from fogactors.tasks.tracing import trace_id, traceparent
+from fogactors.tasks.tracing import causation_id, correlation_id, trace_id, traceparent
 from fogactors.text import printable, printable_json
 
 _CHATTY: Final = ("asyncio", "redis")

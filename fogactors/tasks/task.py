@@ -14,7 +14,9 @@ import copy
 import math
 import re
 import sys
+from collections.abc import Collection, Mapping
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
@@ -22,17 +24,22 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Para
 from msgspec import UNSET, MsgspecError, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, from_json, is_json, reason
-from fogactors.errors import TaskArgumentError, TaskDefinitionError, TaskResultError, WireError
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, fingerprint, from_json, is_json, reason
+from fogactors.errors import (
+    ConfigError,
+    TaskArgumentError,
+    TaskDefinitionError,
+    TaskResultError,
+    UnknownTask,
+    WireError,
+)
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.context import About, Context, step_decoder
-from fogactors.tasks.limits import Limit
-from fogactors.tasks.registry import Registry, default_registry
 from fogactors.tasks.resources import Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Mapping
+    from collections.abc import Callable, Coroutine, Iterable
     from datetime import datetime
     from typing import Self
 
@@ -51,6 +58,58 @@ Mode = Literal["async", "thread", "process"]
 _NAME: Final = re.compile(r"\S+")
 _NAME_LIMIT: Final = 200
 # Bytes. The name is part of the routing key `results.failed.<task>`, which AMQP limits to 255.
+
+LEASE_S: Final = 15.0
+"""How long the permit of a crashed worker stays taken by default."""
+
+_UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+_RATE: Final = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?)/([1-9]\d{{0,3}})?({'|'.join(_UNITS_S)})")
+
+
+class Limit(Struct, frozen=True):
+    """The limit of one task, across all workers.
+
+    Attributes:
+        at_once: how many attempts may run at the same time; 0: any number.
+        interval_s: seconds between two starts; 0: any rate.
+        per: a parameter and the fields within it. Each value there has a limit of its own.
+    """
+
+    at_once: int
+    interval_s: float
+    per: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, at_once: object, rate: object, per: object, parameters: Collection[str]) -> Limit | None:
+        """Return the limit that the options of `@task` describe, if any. Raises `ValueError`."""
+        if at_once is None and rate is None:
+            if per is not None:
+                raise ValueError("per needs a limit to apply; add at_once=1 or rate='10/s'")
+            return None
+        if at_once is not None and (type(at_once) is not int or at_once < 1):
+            raise ValueError(f"at_once must be a whole number of at least 1, not {at_once!r}")
+        path = () if per is None else tuple(str(per).split("."))
+        if path and (path[0] not in parameters or not all(path)):
+            known = ", ".join(parameters) or "it has none"
+            raise ValueError(f"per must name a parameter ({known}) or a field of one, as in 'a.b', not {per!r}")
+        return cls(at_once or 0, 0.0 if rate is None else _interval_s(rate), path)
+
+    def key(self, arguments: Mapping[str, Any]) -> str:
+        """Return a hash of the value that `per` names, so that no argument gets into the store. Raises `ValueError`."""
+        value: Any = arguments
+        for name in self.per:
+            try:
+                value = cast("Any", value[name]) if isinstance(value, Mapping) else getattr(value, name)
+            except (KeyError, AttributeError):
+                raise ValueError(f"the argument has no field {name!r}") from None
+        return fingerprint(value)
+
+
+def _interval_s(rate: object) -> float:
+    found = _RATE.fullmatch(str(rate))
+    if found is None or not float(found[1]):
+        raise ValueError(f"rate must be a number above 0 per s, min, h or d, as in '10/s' or '300/15min', not {rate!r}")
+    return int(found[2] or 1) * _UNITS_S[found[3]] / float(found[1])
 
 
 class Needs(NamedTuple):
@@ -441,6 +500,72 @@ class SyncTaskDef(TaskDef[P, R]):
 
 
 # The overloads overlap because a coroutine is a value, too. Type checkers take the first one that fits.
+class Registry:
+    """Tasks by name. `@task` uses `default_registry`, and a test may have its own."""
+
+    def __init__(self) -> None:
+        self._tasks: dict[str, TaskDef[..., Any]] = {}
+
+    def add(self, definition: TaskDef[..., Any]) -> None:
+        """Register a task. The same function replaces its earlier definition, so that a module can be reloaded.
+
+        Raises `TaskDefinitionError` if another function has the name.
+        """
+        known = self._tasks.get(definition.name)
+        if known is not None and (known.module, known.qualname) != (definition.module, definition.qualname):
+            raise TaskDefinitionError(
+                f"task {definition.name}: {known.module}.{known.qualname} has this name already; "
+                f"give {definition.module}.{definition.qualname} another one with @task(name=...)"
+            )
+        self._tasks[definition.name] = definition
+
+    def get(self, name: str) -> TaskDef[..., Any]:
+        """Return a task. Raises `UnknownTask` with the most similar names."""
+        try:
+            return self._tasks[name]
+        except KeyError:
+            raise self._unknown(name) from None
+
+    def definitions(self) -> tuple[TaskDef[..., Any], ...]:
+        """Return all tasks, sorted by name."""
+        return tuple(self._tasks[name] for name in self.names())
+
+    def names(self) -> tuple[str, ...]:
+        """Return all names, sorted."""
+        return tuple(sorted(self._tasks))
+
+    def import_modules(self, names: Iterable[str]) -> None:
+        """Import the modules that define tasks, and resolve the types of all tasks.
+
+        Raises:
+            ConfigError: a module cannot be imported.
+            TaskDefinitionError: the annotations of a task are invalid.
+        """
+        for name in names:
+            try:
+                import_module(name)
+            except (Exception, SystemExit) as error:  # a script without a main guard may call sys.exit()
+                reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+                raise ConfigError(f"cannot import the task module {name!r}: {reason}") from error
+        for definition in self.definitions():
+            definition.ready()
+
+    def _unknown(self, name: str) -> UnknownTask:
+        from difflib import get_close_matches  # for a message only, and worker processes start without it
+
+        # By the function's name alone: a missing module is the most likely mistake, and full names of one module are
+        # all similar.
+        short = {known: known.rpartition(".")[2] for known in self.names()}
+        alike = get_close_matches(name.rpartition(".")[2], short.values(), n=3)
+        near = [known for word in alike for known in short if short[known] == word] or get_close_matches(name, short)
+        hint = f" (did you mean {' or '.join(near[:3])}?)" if near else ""
+        return UnknownTask(f"no task is named {name!r}{hint}; name its module with --import or in [tasks] modules")
+
+
+default_registry = Registry()
+"""The registry that `@task` uses."""
+
+
 class _Decorator(Protocol):
     @overload
     def __call__(  # pyright: ignore[reportOverlappingOverload]

@@ -1,8 +1,9 @@
-"""The trace of the current work, as a `traceparent` of W3C Trace Context (https://www.w3.org/TR/trace-context/).
+"""The trace and the correlation ID of the current work, which messages inherit from the code that publishes them.
 
-Tasks, events and calls are published inside `sending` and run inside `handling`. By default these only pass the
-`traceparent` on; `fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module
-when they start, so it imports little.
+The trace is a `traceparent` of W3C Trace Context (https://www.w3.org/TR/trace-context/). Tasks, events and calls are
+published inside `sending` and run inside `handling`. By default these only propagate the `traceparent`;
+`fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module when they start, so
+it imports little.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ _FORMAT: Final = re.compile(r"(?!ff)([0-9a-f]{2})-((?!0{32})[0-9a-f]{32}-(?!0{16
 """The version; trace id, parent id and flags; the fields of later versions."""
 
 _current: ContextVar[str | None] = ContextVar("fogactors traceparent", default=None)
+
+_correlation: ContextVar[tuple[str | None, str | None]] = ContextVar("fogactors conversation", default=(None, None))
 
 
 class Tracer:
@@ -106,3 +109,33 @@ def trace_id(parent: str | None) -> str | None:
     """Return the trace id of a `traceparent`, 32 hex digits, or `None` if it is invalid."""
     valid = parse(parent)
     return valid and valid.split("-")[1]
+
+
+def correlation_id() -> str | None:
+    """Return the correlation id of the current conversation; `None` outside of any handler."""
+    return _correlation.get()[0]
+
+
+def causation_id() -> str | None:
+    """Return the id of the message that is handled now; `None` outside of any handler."""
+    return _correlation.get()[1]
+
+
+def join(id: str, cause: str) -> None:  # noqa: A002
+    """Join a conversation for the rest of this asyncio task."""
+    _correlation.set((id, cause))
+
+
+@contextmanager
+def correlated(id: str | None, cause: str | None = None) -> Generator[None]:  # noqa: A002
+    """Join a conversation inside a `with` block.
+
+    Args:
+        id: the correlation id for everything that is published, called or submitted inside.
+        cause: the id of the message that is handled inside.
+    """
+    token = _correlation.set((id, cause))
+    try:
+        yield
+    finally:
+        _correlation.reset(token)

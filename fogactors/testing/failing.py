@@ -9,8 +9,7 @@ from typing import Any
 
 from fogactors.tasks.context import About
 from fogactors.tasks.process.pool import Outcome, ProcessPool
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.task import Registry, TaskDef
 
 
 class Failures:

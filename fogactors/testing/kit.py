@@ -40,16 +40,15 @@ from fogactors.store import Keyspace, MemoryStore, Store
 from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
+from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
-from fogactors.tasks.registry import Registry, default_registry
-from fogactors.tasks.replay import DlqConfig
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.tasks.schedules.scheduler import Scheduler
-from fogactors.tasks.task import TaskDef
+from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.clock import SkewedClock
 from fogactors.testing.dlq import DeadLetters

@@ -14,8 +14,7 @@ import pytest
 
 from fogactors import cli
 from fogactors.cli.common import state
-from fogactors.tasks.registry import Registry, default_registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, default_registry, task
 
 TASKS = """
 import os

@@ -11,8 +11,7 @@ from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.text import printable
 
 AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)

@@ -16,7 +16,7 @@ from fogactors.cli.dlq_output import JsonArray, LetterTable, print_letter
 from fogactors.errors import ConfigError
 from fogactors.messages import ErrorInfo
 from fogactors.ops.dlq import PastEvent, task_of
-from fogactors.tasks.replay import entry_of
+from fogactors.tasks.deadletter import entry_of
 from fogactors.wire import encode
 from tests.ops.dlq_support import NOW, letter_of
 

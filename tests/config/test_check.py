@@ -10,8 +10,7 @@ import pytest
 
 from fogactors.config.check import Finding, check, overlong
 from fogactors.config.settings import Settings
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 
 
 def changed(**tables) -> Settings:

@@ -11,7 +11,7 @@ from fogactors.errors import ConfigError
 from fogactors.messages import Reason
 from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import role_context
-from fogactors.tasks.replay import DlqConfig, DlqPolicy
+from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.wire.topology import PARKED
 
 

@@ -16,12 +16,12 @@ from fogactors.ops.dlq import edited
 from fogactors.roles.dlq import flow_repairer
 from fogactors.store import MemoryStore
 from fogactors.store.flows import PAGE
-from fogactors.tasks.correlation import correlated
+from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
 from fogactors.tasks.executor import flows
 from fogactors.tasks.flows import advance, submit
-from fogactors.tasks.replay import replay_of
 from fogactors.tasks.requests import Refresh
+from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 from fogactors.wire import decode
 from tests.flows.shop import (

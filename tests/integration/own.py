@@ -22,7 +22,7 @@ from fogactors.core import Events
 from fogactors.errors import BusError
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.registry import Registry
+from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
 from tests.integration.fog import Services, apply_topology, connected
 from tests.services import Boot, RabbitMQ, RedisServer, ServiceUnavailable, skip_or_fail

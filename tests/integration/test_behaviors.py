@@ -22,7 +22,7 @@ from fogactors.store.client import RedisStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
-from fogactors.tasks.registry import default_registry
+from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ
 from tests.integration import worker_tasks as tasks

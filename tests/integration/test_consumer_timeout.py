@@ -16,8 +16,7 @@ from fogactors.bus.base import Delivery
 from fogactors.core import ActorExited
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.events import DuplicateResult, TaskEnded, TaskStarted
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import work_queue, work_topology

@@ -9,8 +9,7 @@ import pytest
 
 from fogactors.core import ActorExited
 from fogactors.tasks.events import ConsumerStalled, TaskEnded, TaskStarted
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
 from tests.integration.fog import until
 from tests.integration.own import Own, consumers, monotonic, running

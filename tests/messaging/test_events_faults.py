@@ -18,7 +18,7 @@ from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter
 from fogactors.messaging import Event, EventBus, EventDeadLettered, EventGroupFull, EventRetried, embedded_broker
 from fogactors.messaging.log_events import log_event
-from fogactors.tasks.replay import replay_of
+from fogactors.tasks.deadletter import replay_of
 from fogactors.testing import EventRecorder
 from fogactors.wire import Binding, Policy, Queue, Topology, decode
 from fogactors.wire.topology import DLQ, EVENTS

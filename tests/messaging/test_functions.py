@@ -16,8 +16,7 @@ import pytest
 from fogactors import Event, EventBus, QueueTask, RPCClient, RPCServer, TaskQueue
 from fogactors.calls import to_json
 from fogactors.errors import ConfigError, FogError, RemoteError
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually, fog
 
 if TYPE_CHECKING:

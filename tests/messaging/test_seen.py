@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from fogactors.messaging.seen import Seen
+from fogactors.messaging.subscriber import Seen
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.testing import FakeClock
 

@@ -21,9 +21,8 @@ from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable
 from fogactors.messages import DeadLetter
 from fogactors.messaging import QueueTask, TaskQueue, embedded_broker
 from fogactors.store.connect import embedded_store
-from fogactors.tasks.deadletter import from_delivery
+from fogactors.tasks.deadletter import from_delivery, replay_of
 from fogactors.tasks.events import TaskDeadLettered, TaskEnded, TaskHandedBack, TaskStarted
-from fogactors.tasks.replay import replay_of
 from fogactors.testing import EventRecorder
 from fogactors.wire import Queue
 from fogactors.wire.topology import DLQ, work_policy

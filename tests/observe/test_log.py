@@ -14,9 +14,9 @@ from fogactors.errors import AccessRefused, BusUnavailable
 from fogactors.messaging.log_events import EventDeadLettered, log_event
 from fogactors.observe.log import Log
 from fogactors.roles.heartbeat import LoopBlocked
-from fogactors.tasks.correlation import correlated
 from fogactors.tasks.events import TaskEnded
 from fogactors.tasks.logs import add_ids
+from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 
 

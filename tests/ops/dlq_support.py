@@ -15,8 +15,7 @@ from fogactors.ops.dlq import Operator, Selection
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import ParkedLetter
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, publish_letter
-from fogactors.tasks.replay import entry_of
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_letter
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.topology import PARKED
 

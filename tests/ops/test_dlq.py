@@ -8,8 +8,7 @@ from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing, StoreUnavailable, TaskArgumentError, WireError
 from fogactors.messages import Task, TaskResult
 from fogactors.ops.dlq import Selection, edited, find, task_of
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode, encode
 from tests.ops.dlq_support import EVERYTHING, NOW, desk, letter_of
 

@@ -7,7 +7,7 @@ import pytest
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing
 from fogactors.ops.dlq import StreamReader
-from fogactors.tasks.replay import entry_of
+from fogactors.tasks.deadletter import entry_of
 from fogactors.wire.topology import PARKED
 from tests.ops.dlq_support import desk, letter_of
 

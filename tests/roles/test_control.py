@@ -18,8 +18,7 @@ from fogactors.messages import Command, Control, ControlReply
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskStarted
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing import EventRecorder, eventually, fog
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import CONTROL, REPLIES, TASK_CONTROL, command_exchange, retry_exchange

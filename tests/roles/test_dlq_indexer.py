@@ -10,8 +10,7 @@ from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles.dlq import indexer as dlq_indexer
 from fogactors.roles.dlq.indexer import PREFETCH, LetterIndexAway, LetterIndexBehind, LetterRecordSkipped
 from fogactors.store import MemoryStore
-from fogactors.tasks.deadletter import DEAD_LETTER_KEY, publish_fate, publish_letter
-from fogactors.tasks.replay import DlqConfig, DlqPolicy, entry_of
+from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DlqConfig, DlqPolicy, entry_of, publish_fate, publish_letter
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import DLX, PARKED
 from tests.tasks.harness import Hanging, fog

@@ -13,9 +13,8 @@ from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
 from fogactors.store import Keyspace, MemoryStore
-from fogactors.tasks.deadletter import FATE_TYPE, publish_letter
+from fogactors.tasks.deadletter import FATE_TYPE, DlqConfig, DlqPolicy, publish_letter
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
-from fogactors.tasks.replay import DlqConfig, DlqPolicy
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, TASK_DELIVERY_LIMIT

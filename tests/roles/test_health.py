@@ -13,7 +13,7 @@ from fogactors.observe.probe import probing
 from fogactors.ops.probe import ask
 from fogactors.roles.health import Health, StoreWatch, store_watch
 from fogactors.runtime.program import Program
-from fogactors.tasks.registry import Registry
+from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog

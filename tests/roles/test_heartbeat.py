@@ -12,8 +12,7 @@ from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.roles import HeartbeatConfig
 from fogactors.roles.heartbeat import ClockSkewed, HeartbeatLost, LoopBlocked
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 

@@ -21,8 +21,7 @@ from fogactors.roles.metrics.reporter import MetricsLost
 from fogactors.roles.metrics.reports import MetricsConfig
 from fogactors.roles.metrics.sink import ReportRefused
 from fogactors.tasks.events import DeadLetterStored, ResultUnrecorded
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire.codec import decode

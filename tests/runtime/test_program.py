@@ -10,8 +10,7 @@ from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import Program
 from fogactors.tasks.events import TaskStarted
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 

@@ -5,7 +5,7 @@ import pytest
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.store import breaker
 from fogactors.tasks.client import submitter as client
-from fogactors.tasks.executor import actor, cancellations, loader
+from fogactors.tasks.executor import actor, cancellations
 from tests.tasks import fog_tasks
 
 
@@ -17,9 +17,9 @@ def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(breaker, "STORE_TIMEOUT_S", 0.2)
     monkeypatch.setattr(breaker, "ASK_AGAIN_S", 0.1)
     monkeypatch.setattr(cancellations, "LOAD_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(loader, "LOAD_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(loader, "LOAD_ALL_S", 0.2)
-    monkeypatch.setattr(loader, "LATER_S", 0.1)
+    monkeypatch.setattr(cancellations, "LOAD_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(cancellations, "LOAD_ALL_S", 0.2)
+    monkeypatch.setattr(cancellations, "LATER_S", 0.1)
     monkeypatch.setattr(actor, "TICK_S", 0.1)
 
 

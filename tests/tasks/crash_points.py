@@ -25,11 +25,10 @@ from fogactors.errors import StoreUnavailable
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles import ROLES, RoleContext
 from fogactors.store import Keyspace, MemoryStore
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE, DlqConfig
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.replay import DlqConfig
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import PARKED, TASKS, Queue, Topology

@@ -18,7 +18,7 @@ from fogactors.bus import Message
 from fogactors.errors import QueueFull
 from fogactors.messages import Control, Task, TaskResult
 from fogactors.store import MemoryStore
-from fogactors.tasks.replay import DlqConfig, DlqPolicy
+from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import encode
 from fogactors.wire.topology import DLX, PARKED, RESULTS, RESULTS_PENDING, command_exchange

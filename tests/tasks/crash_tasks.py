@@ -8,9 +8,8 @@ from dataclasses import dataclass
 import anyio
 
 from fogactors.errors import ChildCrashed
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.retry import RetryPolicy
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 
 registry = Registry()
 CAP = 3

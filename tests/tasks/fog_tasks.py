@@ -13,9 +13,8 @@ from pathlib import Path
 
 import anyio
 
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from tests.panics import PanicException
 
 registry = Registry()

@@ -8,7 +8,7 @@ import pytest
 
 from fogactors.errors import FogError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason, Task
-from fogactors.tasks.replay import ERROR_LIMIT, DlqConfig, DlqPolicy, entry_of, replay_of
+from fogactors.tasks.deadletter import ERROR_LIMIT, DlqConfig, DlqPolicy, entry_of, replay_of
 from fogactors.wire import JSON, MSGPACK, decode, encode
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

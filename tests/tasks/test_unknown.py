@@ -8,7 +8,7 @@ from msgspec import Raw
 from fogactors import task
 from fogactors.errors import TaskFailed
 from fogactors.tasks.events import TaskDeadLettered, TaskUnknown
-from fogactors.tasks.registry import Registry
+from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually, fog
 
 pytestmark = pytest.mark.asyncio

@@ -14,9 +14,8 @@ from fogactors.messages import TaskResult
 from fogactors.store import MemoryStore
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.admission import SUSPECT_AFTER
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.slot import Place
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import Fog
 from fogactors.testing.kit import fog as any_fog
 from tests.tasks.harness import message, publish

@@ -11,9 +11,8 @@ from fogactors.errors import ChildCrashed, TaskExpired, TaskFailed, UnknownTask,
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.tasks.deadletter import publish_fate, publish_letter
 from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskRetried, TaskStarted
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.retry import Retry, RetryPolicy
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.testing import eventually, fog
 from fogactors.wire.topology import PARKED, retry_exchange
 

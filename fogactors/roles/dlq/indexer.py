@@ -22,8 +22,7 @@ from fogactors.errors import ActorError, BusError, StoreError, StoreUnavailable
 from fogactors.messages import DeadLetter, DeadLetterFate
 from fogactors.roles.base import RoleContext
 from fogactors.store.dlq import ParkedLetter
-from fogactors.tasks.deadletter import FATE_TYPE, publish_fate
-from fogactors.tasks.replay import entry_of
+from fogactors.tasks.deadletter import FATE_TYPE, entry_of, publish_fate
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import PARKED
 

@@ -44,9 +44,11 @@ from fogactors.roles.dlq.indexer import DLQIndexer
 from fogactors.store.types import Recorded
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
+    Replay,
     from_delivery,
     publish_fate,
     publish_letter,
+    replay_of,
     reply_to_of,
     result_of,
     unhandled,
@@ -55,7 +57,6 @@ from fogactors.tasks.deadletter import (
 from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult, TaskDeadLettered
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
-from fogactors.tasks.replay import Replay, replay_of
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import DLQ, DLX, PARKED, RESULTS, RESULTS_PENDING
 

@@ -35,7 +35,6 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.correlation import causation_id, correlation_id
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
@@ -46,7 +45,7 @@ from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import longest_s, too_far, too_long
-from fogactors.tasks.tracing import sending
+from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 

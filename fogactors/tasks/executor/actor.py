@@ -50,14 +50,13 @@ from fogactors.tasks.executor.attempt import (
     error_of,
 )
 from fogactors.tasks.executor.budget import MemoryBudget
-from fogactors.tasks.executor.cancellations import Cancellations
+from fogactors.tasks.executor.cancellations import LOAD_TIMEOUT_S, Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.inspection import MOST_RUNNING, Inspection, machine
 from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
-from fogactors.tasks.executor.loader import LOAD_TIMEOUT_S, Loader
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
 from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_delayed
@@ -65,14 +64,13 @@ from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
-from fogactors.tasks.limits import Limit
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import Cancel, GetLoad, Inspect, Pause, PauseState, Refresh, Resume, TaskWhere, Where
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TierRoutes
 from fogactors.tasks.slot import Place, current
 from fogactors.tasks.steps import StepStore, current_store
+from fogactors.tasks.task import Limit, Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_far
 from fogactors.tasks.tracing import NO_SPAN, Span, handling

@@ -25,9 +25,9 @@ from fogactors.tasks.events import TaskRefused
 from fogactors.tasks.executor.attempt import GaveUp
 from fogactors.tasks.executor.intake import Subscription
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED, Held, failed_deliveries
-from fogactors.tasks.registry import Registry
 from fogactors.tasks.requests import TaskWhere
 from fogactors.tasks.retry import close_enough
+from fogactors.tasks.task import Registry
 from fogactors.tasks.task import task as define
 from fogactors.tasks.tiers import Amount, Tiers
 from fogactors.tasks.times import longest_s, too_long

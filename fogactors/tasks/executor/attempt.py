@@ -29,13 +29,13 @@ from fogactors.errors import (
 )
 from fogactors.messages import ErrorInfo, Reason, Task
 from fogactors.tasks.context import About
-from fogactors.tasks.correlation import join
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.process.frames import Done, Failed, Mismatched, Skipped
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.thread_scope import ThreadScope
+from fogactors.tasks.tracing import join
 
 if TYPE_CHECKING:
     from fogactors.tasks.executor.threads import ThreadPool

@@ -10,8 +10,8 @@ from datetime import datetime
 from fogactors.bus.base import MAX_BODY
 from fogactors.store.steps import STEP_TTL_S
 from fogactors.store.types import RESULT_TTL_S
-from fogactors.tasks.limits import LEASE_S
 from fogactors.tasks.routes import Routes
+from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, utc_now
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, Topology

@@ -29,9 +29,9 @@ from fogactors.store.types import Store
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import Held, event_fields
-from fogactors.tasks.limits import Limit
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.task import Limit
 
 T = TypeVar("T")
 

@@ -15,12 +15,11 @@ from fogactors.calls import error_info
 from fogactors.errors import MessageTooLarge, StoreError
 from fogactors.messages import Task
 from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
-from fogactors.tasks.correlation import causation_id, correlation_id
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.tracing import sending
+from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.wire.codec import encode
 
 R = TypeVar("R")

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from fogactors.calls import error_info, release_locals
 from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
-from fogactors.tasks.correlation import correlated
 from fogactors.tasks.logs import show_logs
 from fogactors.tasks.process.frames import (
     HEADER,
@@ -37,7 +36,7 @@ from fogactors.tasks.process.frames import (
 )
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.tracing import traced
+from fogactors.tasks.tracing import correlated, traced
 
 if TYPE_CHECKING:
     import io

@@ -27,8 +27,7 @@ from fogactors.tasks.client import submitter as client
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.registry import Registry
-from fogactors.tasks.task import task
+from fogactors.tasks.task import Registry, task
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import TIERS, eventually
 from fogactors.wire import decode, encode, fog_topology
