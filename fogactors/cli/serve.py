@@ -37,7 +37,6 @@ from fogactors.errors import BusError, ConfigError, StoppedAtBoot
 from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
-from fogactors.messaging.subscriber import DRAIN_S
 from fogactors.observe.board import Board
 from fogactors.observe.log import Log
 from fogactors.observe.probe import probing
@@ -51,6 +50,7 @@ from fogactors.runtime.workers import stop_with
 from fogactors.service.service import Service, connecting_by_themselves, find_service
 from fogactors.store.schedules import service_of
 from fogactors.tasks.task import default_registry
+from fogactors.timings import DEFAULT_TIMINGS
 
 Sync = Literal["full", "normal"]
 
@@ -318,7 +318,9 @@ async def _serve(
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
     """Return the seconds that a stop may take. Events and calls drain after the tasks."""
-    return settings.shutdown.budget_s + (DRAIN_S if any(each and each.has_messaging for each in services) else 0.0)
+    return settings.shutdown.budget_s + (
+        DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
+    )
 
 
 def _needs(service: Service | None) -> tuple[str, ...]:

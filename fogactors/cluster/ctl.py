@@ -21,8 +21,8 @@ from typing import Any, Final, Literal
 import anyio
 
 from fogactors.errors import FogError
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 
-STATUS_S: Final = 20.0
 CALL_S: Final = 60.0
 LONG_S: Final = 300.0
 """Seconds for a command that goes through all queues."""
@@ -62,9 +62,13 @@ class Ctl:
         node: The node that commands are sent to by default.
         command: Words before each program, such as those that enter a container.
         environment: The environment of the programs, which also names the node.
+        timings: Internal timeouts and intervals.
     """
 
-    def __init__(self, node: str, command: tuple[str, ...], environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, node: str, command: tuple[str, ...], environment: Mapping[str, str], timings: Timings = DEFAULT_TIMINGS
+    ) -> None:
+        self._status_s = timings.cluster_status_s
         self._node = node
         self._command = command
         self._environment = environment
@@ -73,7 +77,7 @@ class Ctl:
 
     async def status(self, node: str | None = None) -> Status:
         """Return the cluster as `node` sees it, by default our own. Raises `CtlFailed`."""
-        found = await self._list("cluster_status", node=node, timeout=STATUS_S)
+        found = await self._list("cluster_status", node=node, timeout=self._status_s)
         return Status(
             members=frozenset(found["disk_nodes"]) | frozenset(found.get("ram_nodes", ())),
             running=frozenset(found["running_nodes"]),
@@ -84,7 +88,7 @@ class Ctl:
     async def answers(self) -> bool:
         """Return whether our own node answers a question for which it need not ask its peers, as a status does."""
         try:
-            await self.run("rabbitmqctl", "-n", self._node, "-q", "list_vhosts", timeout=STATUS_S)
+            await self.run("rabbitmqctl", "-n", self._node, "-q", "list_vhosts", timeout=self._status_s)
         except CtlFailed:
             return False
         return True
@@ -135,7 +139,7 @@ class Ctl:
 
     async def parameters(self, node: str) -> dict[str, str]:
         """Return the cluster's global parameters as JSON texts by name, asked of `node`. Raises `CtlFailed`."""
-        found = await self._list("list_global_parameters", node=node, timeout=STATUS_S)
+        found = await self._list("list_global_parameters", node=node, timeout=self._status_s)
         return {each["name"]: each["value"] for each in found}
 
     async def set_parameter(self, name: str, value: str) -> None:

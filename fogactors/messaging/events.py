@@ -284,6 +284,7 @@ class EventBus(Connected, EventBusOptions):
             max_length=0 if queue is not None else self.max_length,
             look_s=self.look_s,
             unknown_for_s=self.unknown_for_s or 0.0,
+            drain_s=self.session.timings.event_drain_s,
             publish_timeout_s=self.publish_timeout_s,
         )
         id_ = name or f"{pattern} {next(self._numbers)}"

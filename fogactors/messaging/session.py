@@ -51,6 +51,7 @@ from fogactors.errors import (
     StartFailed,
 )
 from fogactors.messaging.log_events import log_event
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login
 
@@ -60,8 +61,6 @@ RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
 """As for roles. An attempt at a closed port takes a millisecond."""
 ENVELOPE_BYTES: Final = 65_536
 """The limit holds for what an application publishes. We publish it again in a dead letter, as base64."""
-ORDER_S: Final = 30.0
-"""How long the supervisor may take to carry out a request: it may be reconnecting."""
 QUIET_S: Final = 60.0
 """The least time between two log messages about lost connections."""
 
@@ -78,6 +77,7 @@ class Session:
         bus: the connection.
         actors: the system in which the actors run.
         max_body: bytes that a message of the application may have.
+        timings: internal timeouts and intervals, for tests.
     """
 
     name: str
@@ -85,6 +85,7 @@ class Session:
     actors: ActorSystem
     max_body: int = MAX_BODY
     user: str = "guest"
+    timings: Timings = DEFAULT_TIMINGS
 
     @property
     def events(self) -> Events:
@@ -177,7 +178,7 @@ class Session:
             raise BusUnavailable(f"{self.name}: {child.id} needs the broker, and there is none after {timeout:g} s")
         spec = _recovering(child.id, child)
         try:
-            await self._root.ask(StartChild(spec), timeout=ORDER_S)
+            await self._root.ask(StartChild(spec), timeout=self.timings.supervisor_timeout_s)
         except StartFailed as failed:
             raise _first_cause(failed) from None
         except (AskTimeout, anyio.get_cancelled_exc_class()):
@@ -195,7 +196,7 @@ class Session:
         Raises:
             NoSuchChild: there is no such actor.
         """
-        await self._root.ask(RemoveChild(id), timeout=ORDER_S + drain_s)
+        await self._root.ask(RemoveChild(id), timeout=self.timings.supervisor_timeout_s + drain_s)
 
     async def _undo_start(self, spec: SupervisorSpec) -> None:
         """Stop a child whose start was cancelled: nobody else would."""
@@ -207,7 +208,7 @@ class Session:
         if starting is not None:
             starting.cancel_start()
         with anyio.CancelScope(shield=True), suppress(ActorError):
-            await self._root.ask(RemoveChild(spec.id, spec), timeout=ORDER_S)
+            await self._root.ask(RemoveChild(spec.id, spec), timeout=self.timings.supervisor_timeout_s)
 
     @property
     def _root(self) -> Ref[Any]:

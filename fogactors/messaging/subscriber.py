@@ -55,8 +55,6 @@ CRASH_LIMIT: Final = 10
 """After so many it is given up. A lost connection counts as well; the broker would discard the event after 20."""
 MISMATCH_REPORT_S: Final = 60.0
 """The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
-DRAIN_S: Final = 10.0
-"""How long handlers may run on when the subscription stops."""
 REFUSED_S: Final = 5.0
 """The longest pause before a message that the broker refuses is published again."""
 
@@ -259,6 +257,7 @@ class Plan:
     look_s: float
     publish_timeout_s: float
     unknown_for_s: float
+    drain_s: float
     stats: EventStats = field(default_factory=EventStats)
 
 
@@ -270,7 +269,7 @@ class Subscriber(ConcurrentConsumer):
     """Reads the queue of a subscription for as long as the connection lives."""
 
     def __init__(self, bus: Bus, plan: Plan) -> None:
-        super().__init__(bus, DRAIN_S)
+        super().__init__(bus, plan.drain_s)
         self._plan = plan
         self._queue = plan.queue
         self._slots = anyio.Semaphore(plan.concurrency)
@@ -555,6 +554,6 @@ def child(id: str, bus: Bus, plan: Plan) -> ChildSpec:  # noqa: A002
         id=id,
         factory=lambda: Subscriber(bus, plan),
         start_s=15.0,
-        shutdown_s=DRAIN_S + CLOSE_S,
+        shutdown_s=plan.drain_s + CLOSE_S,
         mailbox=2 * plan.prefetch + 16,
     )

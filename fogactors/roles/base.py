@@ -24,6 +24,7 @@ from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import utc_now
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 DRAIN_MARGIN_S: Final = 8.0
 """Seconds for an executor after its drain: to kill unfinished tasks, hand them back, and close its channels."""
@@ -81,6 +82,7 @@ class RoleContext:
     intensity: Intensity = field(default_factory=Intensity)
     backoff: Backoff = field(default_factory=Backoff)
     reconnect: Backoff = RECONNECT
+    timings: Timings = DEFAULT_TIMINGS
     mailbox: int = 1000
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     now: Callable[[], datetime] = utc_now

@@ -26,7 +26,6 @@ LOOP: Final = "loop"
 PROGRAM: Final = "program"
 STORE: Final = "redis"
 
-STORE_EVERY_S: Final = 2.0
 STORE_TIMEOUT_S: Final = 1.0
 
 
@@ -84,7 +83,8 @@ class StoreWatch(Actor[Any]):
     """Asks the store every two seconds whether it takes writes. Its clients have no lasting connection whose loss would
     show, and a full store still answers. It runs only if probes are configured."""
 
-    def __init__(self, store: Store, health: Health) -> None:
+    def __init__(self, store: Store, health: Health, interval_s: float) -> None:
+        self._interval_s = interval_s
         self._store = store
         self._health = health
         self._trouble: str | None = "not asked yet"
@@ -100,12 +100,12 @@ class StoreWatch(Actor[Any]):
                 self._trouble = None
             except FogError as error:
                 self._trouble = str(error)
-            with anyio.move_on_after(STORE_EVERY_S):
+            with anyio.move_on_after(self._interval_s):
                 await self.ctx.wait_stop()
         raise StopRequested
 
 
-def store_watch(store: Store, health: Health) -> SupervisorSpec:
+def store_watch(store: Store, health: Health, interval_s: float = 2.0) -> SupervisorSpec:
     """Return a tree beside those of the roles, so that its failure does not affect them."""
-    child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health))
+    child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

@@ -18,12 +18,7 @@ from fogactors.messages import Task, TaskResult
 from fogactors.store.clock import Clock
 from fogactors.store.types import AttemptStart, Recorded, Store
 from fogactors.tasks.events import ResultUnrecorded
-
-STORE_TIMEOUT_S: Final = 1.0
-"""The deadline of one call."""
-ASK_AGAIN_S: Final = 1.0
-"""The time between two calls to an unavailable store. All calls in between fail at once: with a store that hangs, every
-task would otherwise keep its slot for `STORE_TIMEOUT_S`."""
+from fogactors.timings import Timings
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A start of no task. Writing it shows that results can be written."""
@@ -48,8 +43,10 @@ class GuardedStore:
         emit: Callable[[object], None],
         now: Callable[[], datetime],
         result_ttl_s: float,
+        timings: Timings,
     ) -> None:
         self._store = store
+        self._timings = timings
         self._worker = worker
         self._emit = emit
         self._now = now
@@ -116,7 +113,7 @@ class GuardedStore:
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """
-        with anyio.move_on_after(STORE_TIMEOUT_S), suppress(StoreError):
+        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             await self._store.release_start(start)
 
     async def check_recovery(self) -> None:
@@ -130,11 +127,11 @@ class GuardedStore:
             if reads or now < self._ask_again_at:  # reads do not show that the store accepts writes
                 return None
             # Later calls fail at once while this one waits for its answer.
-            self._ask_again_at = now + STORE_TIMEOUT_S + ASK_AGAIN_S
+            self._ask_again_at = now + self._timings.store_timeout_s + self._timings.retry_s
         answer: T | None = None
-        error = f"silent for {STORE_TIMEOUT_S:g} s"
+        error = f"silent for {self._timings.store_timeout_s:g} s"
         # Not fail_after, which costs twice as much.
-        with anyio.move_on_after(STORE_TIMEOUT_S):
+        with anyio.move_on_after(self._timings.store_timeout_s):
             try:
                 answer, error = await question(), ""
             except WireError:  # the store did answer, but the answer cannot be read
@@ -147,7 +144,7 @@ class GuardedStore:
 
     def _report(self, error: str) -> None:
         if error:
-            self._ask_again_at = anyio.current_time() + ASK_AGAIN_S
+            self._ask_again_at = anyio.current_time() + self._timings.retry_s
         if bool(error) != self._unavailable:
             self._unavailable = bool(error)
             at, count = self._now(), self.unrecorded

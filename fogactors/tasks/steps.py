@@ -23,13 +23,12 @@ from fogactors.store.types import Store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process.frames import is_worker_process
 from fogactors.tasks.thread_scope import ThreadScope
+from fogactors.timings import Timings
 
 T = TypeVar("T")
 
 NAME_LIMIT: Final = 200
 """Characters of a step's name."""
-PATIENCE_S: Final = 60.0
-"""How long a step waits for an unavailable store, before the attempt fails."""
 ASK_AGAIN_S: Final = 0.5
 
 current_store: Final[ContextVar[StepStore | None]] = ContextVar("fogactors steps", default=None)
@@ -43,12 +42,14 @@ class StepStore:
         store: the store.
         ttl_s: how long the steps of a task are kept after its last one.
         max_bytes: the largest value of a step.
+        timings: internal timeouts and intervals.
 
     Attributes:
         users: the ids of unsettled tasks that have steps.
     """
 
-    def __init__(self, store: Store, ttl_s: float, max_bytes: int) -> None:
+    def __init__(self, store: Store, ttl_s: float, max_bytes: int, timings: Timings) -> None:
+        self._wait_s = timings.step_wait_s
         self._store = store
         self._ttl_s = ttl_s
         self._loop = asyncio.get_running_loop()
@@ -57,10 +58,10 @@ class StepStore:
 
     async def get(self, task_id: str, name: str) -> str | None:
         self.users.add(task_id)
-        return await _patiently(name, partial(self._store.steps.get, task_id, name))
+        return await _patiently(name, self._wait_s, partial(self._store.steps.get, task_id, name))
 
     async def put(self, task_id: str, name: str, value: str) -> str:
-        return await _patiently(name, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
+        return await _patiently(name, self._wait_s, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Keep the steps of a task that has succeeded only for `ttl_s`."""
@@ -70,19 +71,19 @@ class StepStore:
     def from_thread(self, call: Coroutine[Any, Any, T]) -> T:
         """Run one of the methods above in the executor's event loop, and wait for it."""
         # Not `anyio.from_thread`, which refuses a thread after its time limit: its step must still be stored.
-        return asyncio.run_coroutine_threadsafe(call, self._loop).result(2 * PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result(2 * self._wait_s)
 
 
-async def _patiently(name: str, call: Callable[[], Awaitable[T]]) -> T:
+async def _patiently(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
     why = "it is silent"
-    with anyio.move_on_after(PATIENCE_S):
+    with anyio.move_on_after(wait_s):
         while True:
             try:
                 return await call()
             except StoreUnavailable as error:
                 why = str(error)
             await anyio.sleep(ASK_AGAIN_S)
-    raise StoreUnavailable(f"step {name!r}: the store was unavailable for {PATIENCE_S:g} s: {why}")
+    raise StoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {why}")
 
 
 class Step:

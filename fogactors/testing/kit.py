@@ -54,6 +54,7 @@ from fogactors.testing.clock import SkewedClock
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import PARKED
 
@@ -222,6 +223,7 @@ async def fog(
     start: datetime | None = None,
     service: str = "",
     schedules: Mapping[str, Definition] | None = None,
+    timings: Timings = DEFAULT_TIMINGS,
     **executor: Any,
 ) -> AsyncGenerator[Fog]:
     """Start a system and stop it on leaving. `serve`: the tiers that have an executor. `executor`: fields of
@@ -230,6 +232,7 @@ async def fog(
     by their reason. `metrics`: how often a process reports, and where `metrics-sink` serves; without it neither
     happens. `skip_delays=False`: delays take their time, or as long as the test wants, by `Fog.advance`.
     `start`: the first time of day of the clock. `service`, `schedules`: for `Fog.run_schedules`.
+    `timings`: internal timeouts and intervals; by default those of production.
 
     A restart is allowed more often, and a pause is shorter, than a program would have it. Raises `AssertionError` on
     leaving when failures are left that `Fog.fail_next` has armed.
@@ -268,7 +271,7 @@ async def fog(
             store=wrap_store(MemoryStore(keyspace)),
             make_bus=make_bus,
             make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s),
-            executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, **settings),
+            executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **settings),
             heartbeat=heartbeat,
             broker_node=broker_node,
             dlq=dlq,
@@ -278,11 +281,14 @@ async def fog(
             backoff=Backoff(first_s=0.05, max_s=0.2),
             now=clock.now,
             urgent=urgent.append,
+            timings=timings,
         )
         bus = MemoryBus(broker, name="submitter")
         await bus.open()
         async with (
-            Submitter(bus, MemoryStore(keyspace), context.tiers, publish_timeout_s=1.0, now=clock.now) as submitter,
+            Submitter(
+                bus, MemoryStore(keyspace), context.tiers, publish_timeout_s=1.0, now=clock.now, timings=timings
+            ) as submitter,
             ActorSystem(events=events, rng=random.Random(seed)) as actors,  # noqa: S311 - jitter
         ):
             recorder = EventRecorder(events)

@@ -16,6 +16,7 @@ import pytest
 from fogactors import RetryPolicy
 from fogactors.blocking import Event, EventBus, correlated, correlation_id
 from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, WireError
+from fogactors.timings import Timings
 from fogactors.wire import Policy, Queue
 
 from .conftest import Place
@@ -118,15 +119,18 @@ def test_stop_lets_start_consuming_return_after_running_handlers(place: Place):
 
 
 @pytest.mark.parametrize("how", ["start_consuming", "disconnect"])
-def test_all_subscriptions_end_at_the_same_time(place: Place, how: str, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fogactors.messaging.subscriber.DRAIN_S", 2.0)
+def test_all_subscriptions_end_at_the_same_time(place: Place, how: str):
     s, heard, go = word(), Heard(), threading.Event()
+
+    async def shorten_drain(inner: Any) -> None:
+        inner.session.timings = Timings(event_drain_s=2.0)
 
     def blocks(event: Event[Any]) -> None:
         heard.add(event.data)
         go.wait(30)
 
     with bus_at(place, "other") as other, bus_at(place) as bus:
+        bus.ask(shorten_drain)
         try:
             for number in range(4):
                 bus.subscribe(f"{s}.{number}", blocks, group="a")

@@ -9,7 +9,7 @@ from fogactors import Outcome, Submitter, chain, gather, task
 from fogactors.bus import MemoryBus
 from fogactors.errors import FogError
 from fogactors.store import MemoryStore
-from fogactors.tasks.flows import advance, submit
+from fogactors.timings import Timings
 from tests.support.crash import Mortal
 from tests.tasks import crash_tasks
 from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World, run_virtual
@@ -27,7 +27,7 @@ async def join(parts: list[str], name: str) -> str:
     try:
         if joining.count(name) > 1:
             joining.append("twice")
-        await crash_tasks.lasts(name, advance.LEASE_S + 3)
+        await crash_tasks.lasts(name, TIMINGS.flow_lease_s + 3)
     finally:
         joining.remove(name)
     return "".join(parts)
@@ -48,11 +48,8 @@ SCENES = {
 }
 
 
-@pytest.fixture(autouse=True)
-def small_batches(monkeypatch):
-    monkeypatch.setattr(submit, "PAGE", 2)
-    monkeypatch.setattr(submit, "BATCH_S", 1e9)
-    monkeypatch.setattr(submit, "ABANDONED_S", 20.0)
+TIMINGS = Timings(flow_batch_s=1e9, flow_abandoned_s=20.0)
+"""Batches are cut by size only, because their age is measured in real time."""
 
 
 async def submit_mortally(world: World, flow) -> tuple[str, bool]:
@@ -65,9 +62,11 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
 
     process, bus = Mortal(plan, lambda: None, once=True), MemoryBus(world.broker, name="submitter")
     await bus.open()
-    submitter = Submitter(process.bus("", bus), process.store(MemoryStore(world.store)), TIERS, now=world.now)
+    submitter = Submitter(
+        process.bus("", bus), process.store(MemoryStore(world.store)), TIERS, now=world.now, timings=TIMINGS
+    )
     with suppress(FogError):
-        await submitter.submission(flow).run()
+        await submitter.submission(flow).run(batch_size=2)
     return f"{submitter.id}-1.flow", process.dead
 
 

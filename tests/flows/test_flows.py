@@ -13,16 +13,15 @@ from fogactors import Outcome, Results, chain, gather, traced
 from fogactors.errors import MessageTooLarge, ResultTimeout, StoreUnavailable, TaskCancelled, TaskFailed
 from fogactors.messages import Task, TaskResult
 from fogactors.ops.dlq import edited
-from fogactors.roles.dlq import flow_repairer
 from fogactors.store import MemoryStore
 from fogactors.store.flows import PAGE
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
-from fogactors.tasks.executor import flows
-from fogactors.tasks.flows import advance, submit
+from fogactors.tasks.flows import advance
 from fogactors.tasks.requests import Refresh
 from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
+from fogactors.timings import Timings
 from fogactors.wire import decode
 from tests.flows.shop import (
     Size,
@@ -49,8 +48,7 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.fixture(autouse=True)
-def in_a_hurry(monkeypatch):
-    monkeypatch.setattr(flow_repairer, "REPAIR_S", 0.05)
+def clear_seen():
     seen.clear()
 
 
@@ -176,9 +174,8 @@ async def test_the_history_has_a_result_only_under_the_name_by_which_the_console
 # -- failures
 
 
-async def test_a_failed_step_ends_the_flow_at_once_and_cancels_the_steps_that_have_not_begun(monkeypatch):
-    monkeypatch.setattr(flows, "FRESH_S", 0.0)
-    async with shop.testing() as fog:
+async def test_a_failed_step_ends_the_flow_at_once_and_cancels_the_steps_that_have_not_begun():
+    async with shop.testing(timings=Timings(flow_cache_s=0.0)) as fog:
         members = [hold.call("a"), fail.options(retry=0), times.options(delay_s=16).call(1)]
         handle = await gather(members, into=total).submit()
         with pytest.raises(TaskFailed, match="ValueError: no luck") as raised:
@@ -304,9 +301,8 @@ async def test_paged_results_wait_for_the_store():
         assert await handle.result(30) == 2
 
 
-async def test_a_step_that_the_broker_refuses_is_published_again(monkeypatch):
-    monkeypatch.setattr(advance, "LEASE_S", 0.2)
-    async with shop.testing() as fog:
+async def test_a_step_that_the_broker_refuses_is_published_again():
+    async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_lease_s=0.2)) as fog:
         handle = await chain(hold.call("a"), times).submit()
         await reach("a")
         fog.broker.faults.refuse("tasks.normal")
@@ -356,9 +352,8 @@ async def test_an_error_of_the_generator_is_raised_and_fails_the_flow(is_blockin
             await shop.flow(f"{fog.submitter.id}-1.flow").result(30)
 
 
-async def test_a_flow_fails_when_its_submitter_stops_half_way(monkeypatch):
-    monkeypatch.setattr(submit, "ABANDONED_S", 0.2)
-    async with shop.testing():
+async def test_a_flow_fails_when_its_submitter_stops_half_way():
+    async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):
         submission = await shop.submission(gather(breaking(), into=total))
         await submission.add(next(submission.batches()))
         with pytest.raises(TaskFailed, match="the submitter stopped before the flow was complete"):

@@ -43,6 +43,7 @@ from fogactors.messaging import (
 )
 from fogactors.messaging.rpc_server import service_queue
 from fogactors.testing import EventRecorder
+from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.access import control_queue
 from fogactors.wire.codec import encode
@@ -655,7 +656,7 @@ async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_p
         assert gate.asked == [1]
 
 
-async def test_a_stop_waits_as_long_as_the_drain_may_take(open_place: OpenPlace, monkeypatch: pytest.MonkeyPatch):
+async def test_a_stop_waits_as_long_as_the_drain_may_take(open_place: OpenPlace):
     gate = Gate()
     async with (
         open_place() as place,
@@ -665,7 +666,7 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take(open_place: OpenPlace,
     ):
         tasks.start_soon(client.call, server.service, 1)
         await asked(gate, 1)
-        monkeypatch.setattr("fogactors.messaging.session.ORDER_S", 0.1)
+        server.session.timings = Timings(supervisor_timeout_s=0.1)
 
         async def let_go() -> None:
             await anyio.sleep(0.5)  # longer than an order may take
@@ -673,7 +674,7 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take(open_place: OpenPlace,
 
         tasks.start_soon(let_go)
         await server.stop()
-        monkeypatch.undo()
+        server.session.timings = Timings()
         await server.start()  # it has come to its end
         assert await client.call(server.service, 2) == 2
 

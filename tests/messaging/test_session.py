@@ -24,6 +24,7 @@ from fogactors.errors import (
 )
 from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
 from fogactors.testing import EventRecorder
+from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
 
@@ -222,11 +223,11 @@ async def test_a_cancelled_start_leaves_nothing_running(open_place: OpenPlace):
         await got.wait(1)
 
 
-async def test_a_start_that_times_out_leaves_nothing_running(monkeypatch: pytest.MonkeyPatch):
+async def test_a_start_that_times_out_leaves_nothing_running():
     async with Session.open(f"memory://{uuid4().hex[:8]}", "shop") as session:
         starting, go = anyio.Event(), anyio.Event()
         slow = ChildSpec(id="slow", factory=lambda: Slow(starting, go), start_s=DEADLINE_S)
-        monkeypatch.setattr("fogactors.messaging.session.ORDER_S", 0.1)
+        session.timings = Timings(supervisor_timeout_s=0.1)
         with pytest.raises(AskTimeout):
             await session.start(slow)
         assert starting.is_set()

@@ -14,9 +14,9 @@ import pytest
 from fogactors.core import ActorExited, Events
 from fogactors.errors import AskTimeout, BusUnavailable, CallLost, CallTimeout, NoSuchService, QueueMissing
 from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
-from fogactors.messaging.subscriber import DRAIN_S
 from fogactors.messaging.taskqueue import WORKER
 from fogactors.testing import EventRecorder
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import Topology
 from fogactors.wire.work import work_queue
 
@@ -58,7 +58,9 @@ async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_p
         subscription = await bus.subscribe(f"{s}.#", hangs.hear, group="a")
         await bus.publish(f"{s}.one", 1)
         await hangs.got.wait(1)
-        with anyio.fail_after(DRAIN_S - 1):  # the loss ends its drain: nothing could be settled any more
+        with anyio.fail_after(
+            DEFAULT_TIMINGS.event_drain_s - 1
+        ):  # the loss ends its drain: nothing could be settled any more
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(subscription.unsubscribe)
                 await eventually(lambda: is_stopping(bus.session, subscription.id), "it drains")
@@ -123,10 +125,10 @@ async def test_a_server_stops_while_the_connection_is_lost(open_place: OpenPlace
 # -- each other
 
 
-async def test_closing_a_bus_ends_all_subscriptions_at_the_same_time(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fogactors.messaging.subscriber.DRAIN_S", 2.0)
+async def test_closing_a_bus_ends_all_subscriptions_at_the_same_time():
     url, hangs = f"memory://{word()}", Hangs()
     async with EventBus(url, source="shop", events=Events()) as bus:
+        bus.session.timings = Timings(event_drain_s=2.0)
         for number in range(4):
             await bus.subscribe(f"{number}.#", hangs.hear, group="a")
             await bus.publish(f"{number}.one")
@@ -273,10 +275,7 @@ async def test_a_function_that_cancels_its_own_task_holds_up_no_other(open_place
             assert [await client.call(server.service, cancels, timeout=5) for cancels in (True, True, False)]
 
 
-async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_delivered_again(
-    open_place: OpenPlace, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr("fogactors.messaging.subscriber.DRAIN_S", 0.1)
+async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_delivered_again(open_place: OpenPlace):
     s, got = word(), Got()
 
     async def hear(event: Any) -> None:
@@ -286,6 +285,7 @@ async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_del
                 await asyncio.sleep(DEADLINE_S)
 
     async with open_place() as place, EventBus(place.url, source="shop") as bus:
+        bus.session.timings = Timings(event_drain_s=0.1)
         subscription = await bus.subscribe(f"{s}.#", hear, group="a")
         await bus.publish(f"{s}.one", 1)
         await got.wait(1)

@@ -24,6 +24,7 @@ from fogactors.store.connect import embedded_store
 from fogactors.tasks.deadletter import from_delivery, replay_of
 from fogactors.tasks.events import TaskDeadLettered, TaskEnded, TaskHandedBack, TaskStarted
 from fogactors.testing import EventRecorder
+from fogactors.timings import Timings
 from fogactors.wire import Queue
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
@@ -412,8 +413,7 @@ async def test_tasks_that_exceed_the_drain_are_handed_back():
 
 
 @pytest.mark.asyncio
-async def test_a_stop_waits_as_long_as_the_drain_may_take(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("fogactors.messaging.session.ORDER_S", 0.1)
+async def test_a_stop_waits_as_long_as_the_drain_may_take():
     async with TaskQueue(f"memory://{word()}", "t") as queue:
         began, got = anyio.Event(), Got()
 
@@ -426,6 +426,7 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take(monkeypatch: pytest.Mo
         await queue.submit("t")
         await queue.start(drain_s=5)
         await began.wait()
+        queue.session.timings = Timings(supervisor_timeout_s=0.1)
         await queue.stop()
         assert len(got.all) == 1
         await queue.start()  # it has come to its end

@@ -1,3 +1,3 @@
-from tests.tasks.conftest import forget, in_a_hurry
+from tests.tasks.conftest import forget
 
-__all__ = ["forget", "in_a_hurry"]
+__all__ = ["forget"]

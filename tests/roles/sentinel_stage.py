@@ -19,6 +19,7 @@ from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import role_context
 from fogactors.testing import EventRecorder
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology
 
 __all__ = ["A", "B", "C", "Stage", "running", "stage"]
@@ -86,7 +87,11 @@ class Stage:
 
 @asynccontextmanager
 async def stage(
-    folder: Path, *nodes: str, users: tuple[UserSettings, ...] = DEFAULT_USERS, **settings: Any
+    folder: Path,
+    *nodes: str,
+    users: tuple[UserSettings, ...] = DEFAULT_USERS,
+    timings: Timings = DEFAULT_TIMINGS,
+    **settings: Any,
 ) -> AsyncIterator[Stage]:
     """Prepare a sentinel. It starts with `running`."""
     here = Stage(folder)
@@ -114,7 +119,7 @@ async def stage(
             epmd_port=listener.extra(SocketAttribute.local_port),
             **{"reach_every_s": 0.1, "lease_s": 1.0, "stop_wait_s": 2.0, **settings},
         )
-        context = role_context(Settings(cluster=cluster, users=users), services)
+        context = replace(role_context(Settings(cluster=cluster, users=users), services), timings=timings)
         here.sentinel = node_sentinel.state_of(context, {"PATH": "/usr/bin:/bin"})
         tree = node_sentinel.tree(context, here.sentinel)
         here.tree = replace(tree, backoff=Backoff(first_s=0.05, max_s=0.1))

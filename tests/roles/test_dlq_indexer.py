@@ -1,17 +1,18 @@
 """The index of dead letters follows their stream, and is rebuilt from it if either is lost."""
 
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
 from fogactors.bus import Message
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.messages import DeadLetter, DeadLetterFate
-from fogactors.roles.dlq import indexer as dlq_indexer
 from fogactors.roles.dlq.indexer import PREFETCH, LetterIndexAway, LetterIndexBehind, LetterRecordSkipped
 from fogactors.store import MemoryStore
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DlqConfig, DlqPolicy, entry_of, publish_fate, publish_letter
 from fogactors.testing.kit import eventually
+from fogactors.timings import Timings
 from fogactors.wire.topology import DLX, PARKED
 from tests.tasks.harness import Hanging, fog
 
@@ -21,14 +22,11 @@ INDEXER = "fogactors/dlq-reaper/indexer"
 NOW = datetime.now(UTC)
 
 
-@pytest.fixture(autouse=True)
-def often(monkeypatch):
-    monkeypatch.setattr(dlq_indexer, "LOOK_S", 0.02)
-    monkeypatch.setattr(dlq_indexer, "PROOF_S", 0.1)
+timings = partial(Timings, index_poll_s=0.02, index_verify_s=0.1)
 
 
 def reaper(**options):
-    return fog(roles=("dlq-reaper",), **options)
+    return fog(roles=("dlq-reaper",), **{"timings": timings()} | options)
 
 
 def letter(id_="a-1", **fields):
@@ -91,9 +89,8 @@ async def test_a_wiped_index_is_rebuilt_from_the_stream():
         assert not system.recorder.of(ActorExited)
 
 
-async def test_a_wiped_index_is_also_noticed_at_the_next_letter(monkeypatch):
-    monkeypatch.setattr(dlq_indexer, "LOOK_S", 60)
-    async with reaper() as system:
+async def test_a_wiped_index_is_also_noticed_at_the_next_letter():
+    async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
         system.store.letters.wipe()
@@ -112,9 +109,8 @@ async def test_indexing_resumes_at_the_position_of_the_index():
         assert list(table(system)) == ["a-2"]
 
 
-async def test_an_indexer_continues_behind_another_that_is_ahead(monkeypatch):
-    monkeypatch.setattr(dlq_indexer, "LOOK_S", 60)
-    async with reaper() as system:
+async def test_an_indexer_continues_behind_another_that_is_ahead():
+    async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)
         # The other has read what comes next before we have.
@@ -142,8 +138,7 @@ async def test_a_redeclared_stream_is_read_from_its_start():
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_without_the_store_letters_are_stored_and_indexed_later(monkeypatch, how):
-    monkeypatch.setattr(dlq_indexer, "STORE_TIMEOUT_S", 0.05)
+async def test_without_the_store_letters_are_stored_and_indexed_later(how):
     switch = {"hangs": how == "hangs"}
 
     class Letters(Hanging):
@@ -153,7 +148,7 @@ async def test_without_the_store_letters_are_stored_and_indexed_later(monkeypatc
             index.hangs = switch["hangs"]
             return index
 
-    async with reaper(wrap_store=Letters) as system:
+    async with reaper(wrap_store=Letters, timings=timings(index_timeout_s=0.05)) as system:
         system.store.away = how == "away"
         away = await system.recorder.wait_for(LetterIndexAway)
         assert away.away
@@ -195,10 +190,9 @@ async def test_an_unreadable_record_is_skipped_and_counted(kind):
 # -- forgetting
 
 
-async def test_letters_are_purged_after_the_retention_of_their_reason(monkeypatch):
-    monkeypatch.setattr(dlq_indexer, "SWEEP_S", 0.02)
+async def test_letters_are_purged_after_the_retention_of_their_reason():
     config = DlqConfig(policies={"expired": DlqPolicy(retention_s=60)})
-    async with reaper(skip_delays=False, dlq=config) as system:
+    async with reaper(skip_delays=False, dlq=config, timings=timings(index_sweep_s=0.02)) as system:
         now = system.now()
         await park(
             system,
@@ -216,9 +210,8 @@ async def test_letters_are_purged_after_the_retention_of_their_reason(monkeypatc
         assert set(table(system)) == {"kept"}  # the stream says so too
 
 
-async def test_letters_older_than_the_stream_leave_the_index(monkeypatch):
-    monkeypatch.setattr(dlq_indexer, "SWEEP_S", 0.02)
-    async with reaper(skip_delays=False) as system:
+async def test_letters_older_than_the_stream_leave_the_index():
+    async with reaper(skip_delays=False, timings=timings(index_sweep_s=0.02)) as system:
         await park(system, letter("a-1", last=system.now()), letter("a-2", last=system.now() + timedelta(days=1)))
         await indexed(system, 1)
         system.advance(7 * 24 * 3600 + 1)

@@ -18,6 +18,7 @@ from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDead
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, TASK_DELIVERY_LIMIT
+from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, nothing_in_hand
 
@@ -136,15 +137,14 @@ async def test_a_crash_at_any_step_loses_neither_the_result_nor_the_letter(monke
         assert system.ready("results.failed") <= 1
 
 
-async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it(monkeypatch):
-    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 60)
+async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it():
     hanging = []
 
     def wrap(store):
         hanging.append(Hanging(store, "record"))
         return hanging[0]
 
-    async with reaper_alone(wrap_store=wrap) as system:
+    async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=60)) as system:
         handle = await lost_task(system)
         await eventually(lambda: hanging[0].asked == 1, "it records")
         hanging[0].hangs = False
@@ -174,7 +174,7 @@ async def test_a_refused_letter_is_published_again_after_a_pause():
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         await all_done(system)
         assert not system.recorder.of(ActorExited)
-        assert anyio.current_time() - began > 2.5 * dlq_reaper.LATER_S
+        assert anyio.current_time() - began > 2.5 * FAST.retry_s
 
 
 async def test_a_letter_too_large_to_publish_is_stored_without_its_body():
@@ -351,8 +351,7 @@ async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_a_replay_does_not_need_the_store(monkeypatch, how):
-    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 0.05)
+async def test_a_replay_does_not_need_the_store(how):
 
     class Letters(Hanging):
         def __init__(self, store):
@@ -361,7 +360,10 @@ async def test_a_replay_does_not_need_the_store(monkeypatch, how):
         letters = property(lambda self: Hanging(self._store.letters, *(("get", "mark") if how == "hangs" else ())))
 
     async with reaper_alone(
-        skip_delays=False, wrap_store=Letters, **policy(failed=DlqPolicy(replay_after_s=60))
+        skip_delays=False,
+        wrap_store=Letters,
+        **policy(failed=DlqPolicy(replay_after_s=60)),
+        timings=fast(store_timeout_s=0.05),
     ) as system:
         system.store.away = how == "away"
         await given_up(system)
@@ -394,8 +396,7 @@ async def broker_gave_up(system, task_id):
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_without_the_store_letters_are_stored_and_their_results_recorded_later(monkeypatch, how):
-    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 0.05)
+async def test_without_the_store_letters_are_stored_and_their_results_recorded_later(how):
     hanging = []
 
     def wrap(store):
@@ -404,7 +405,7 @@ async def test_without_the_store_letters_are_stored_and_their_results_recorded_l
         return hanging[0]
 
     count = dlq_reaper.PREFETCH + 1
-    async with reaper_alone(wrap_store=wrap) as system:
+    async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=0.05)) as system:
         system.store.away = how == "away"
         for n in range(count):
             await broker_gave_up(system, f"lost-{n}")
@@ -442,9 +443,8 @@ async def test_a_result_that_neither_store_nor_broker_takes_is_repeated():
         assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
 
 
-async def test_a_letter_that_the_stream_refuses_has_one_result(monkeypatch):
-    monkeypatch.setattr(dlq_reaper, "LATER_S", 0.01)
-    async with reaper_alone() as system:
+async def test_a_letter_that_the_stream_refuses_has_one_result():
+    async with reaper_alone(timings=fast(retry_s=0.01)) as system:
         system.store.away = True
         system.broker.faults.refuse("dlq.parked", 5)
         await broker_gave_up(system, "lost-1")
@@ -492,10 +492,8 @@ async def test_a_silent_store_does_not_delay_replays():
         await eventually(lambda: system.ready("dlq.parked") >= 20, "all are parked", timeout=10)
 
 
-async def test_pending_results_are_recorded_together(monkeypatch):
+async def test_pending_results_are_recorded_together():
     """One by one, each would wait for a write to the store's disk."""
-    monkeypatch.setattr(dlq_reaper, "STORE_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(dlq_reaper, "LATER_S", 0.05)
     hanging = []
 
     def wrap(store):
@@ -504,7 +502,7 @@ async def test_pending_results_are_recorded_together(monkeypatch):
         return hanging[0]
 
     count = 2 * dlq_reaper.RESULTS_PREFETCH
-    async with reaper_alone(wrap_store=wrap) as system:
+    async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=0.5, retry_s=0.05)) as system:
         system.store.away = True
         for n in range(count):
             result = TaskResult(task_id=f"a-{n}", name="t", state="succeeded", finished=NOW)

@@ -26,13 +26,12 @@ def facts(health):
     return health.report("readyz", 0.0).facts
 
 
-async def test_readiness_follows_the_state_of_the_store(monkeypatch):
-    monkeypatch.setattr("fogactors.roles.health.STORE_EVERY_S", 0.01)
+async def test_readiness_follows_the_state_of_the_store():
     health = Health()
     async with any_fog(roles=()) as system:
         from fogactors.store import MemoryStore
 
-        await system.actors.start(store_watch(MemoryStore(system.store), health))
+        await system.actors.start(store_watch(MemoryStore(system.store), health, interval_s=0.01))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")
         system.store.away = True
         await eventually(lambda: "cannot be reached" in facts(health)["redis"], "it is away")

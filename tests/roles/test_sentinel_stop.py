@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from fogactors.roles.sentinel import stopping
 from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
     StopTurn,
 )
 from fogactors.store import CLUSTER_STOPPING
+from fogactors.timings import Timings
 from tests.roles.sentinel_stage import A, B, running, stage
 
 pytestmark = pytest.mark.asyncio
@@ -57,9 +57,8 @@ async def test_a_stop_waits_while_redis_restarts(tmp_path):
         assert here.recorder.of(StopTurn)[0].outcome == "ours"
 
 
-async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path, monkeypatch):
-    monkeypatch.setattr(stopping, "AWAY_S", 0.5)
-    async with stage(tmp_path, A, stop_wait_s=20.0) as here:
+async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
+    async with stage(tmp_path, A, stop_wait_s=20.0, timings=Timings(stop_lease_wait_s=0.5)) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)

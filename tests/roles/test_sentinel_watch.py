@@ -5,8 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from fogactors.cluster import ctl
-from fogactors.roles.sentinel import former, watcher
+from fogactors.roles.sentinel import former
 from fogactors.roles.sentinel.state import (
     ClusterChanged,
     ClusterSettled,
@@ -14,6 +13,7 @@ from fogactors.roles.sentinel.state import (
     StoreAway,
 )
 from fogactors.testing.kit import eventually
+from fogactors.timings import Timings
 from tests.roles.sentinel_stage import A, B, C, running, stage
 
 pytestmark = pytest.mark.asyncio
@@ -50,9 +50,8 @@ async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_pa
         assert lost == [(True, f"{B}, {C}"), (False, f"{B}, {C}"), (True, f"{B}, {A}, {C}")]
 
 
-async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tmp_path, monkeypatch):
-    monkeypatch.setattr(watcher, "CRITICAL_S", 0.2)
-    async with stage(tmp_path, A, B, C, watch_s=0.1) as here:
+async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tmp_path):
+    async with stage(tmp_path, A, B, C, watch_s=0.1, timings=Timings(quorum_retry_s=0.2)) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         (tmp_path / "busy").touch()
@@ -67,10 +66,8 @@ async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tm
         assert sum("check_if_node_is_quorum_critical" in call for call in here.calls) == 2
 
 
-async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path, monkeypatch):
-    monkeypatch.setattr(ctl, "STATUS_S", 0.5)
-    monkeypatch.setattr(former, "COMES_S", 0.1)
-    async with stage(tmp_path, A, watch_s=0.1) as here:
+async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
+    async with stage(tmp_path, A, watch_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
@@ -86,11 +83,9 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path, 
             assert here.sentinel.server.starts == 1
 
 
-async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path, monkeypatch):
+async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
     """A status call asks every running node, so a node that hangs blocks it for all of them."""
-    monkeypatch.setattr(ctl, "STATUS_S", 0.5)
-    monkeypatch.setattr(former, "COMES_S", 0.1)
-    async with stage(tmp_path, A, watch_s=0.1) as here:
+    async with stage(tmp_path, A, watch_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")

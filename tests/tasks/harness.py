@@ -16,11 +16,12 @@ from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire import encode
 from fogactors.wire.topology import TASKS
+from tests.support.timings import FAST
 from tests.tasks import fog_tasks
 
 
-def fog(**options):
-    return any_fog(registry=fog_tasks.registry, **options)
+def fog(timings=FAST, **options):
+    return any_fog(registry=fog_tasks.registry, timings=timings, **options)
 
 
 def message(task, args=b"{}", **fields):

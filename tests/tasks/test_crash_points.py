@@ -28,13 +28,6 @@ LONG_RUN = 5_000
 """Seeds of the long run."""
 
 
-@pytest.fixture
-def in_a_hurry():
-    """Keep the real waits: virtual time makes them free, and with shorter ones a slow call would look like an
-    unavailable store.
-    """
-
-
 def explain(schedule: Schedule, faults: list[str]) -> str:
     return f"FOGACTORS_TEST_SCHEDULE='{schedule}': {'; '.join(faults)}"
 

@@ -11,9 +11,9 @@ import pytest
 
 from fogactors import Context, Handle, Service, gather
 from fogactors.errors import TaskFailed
-from fogactors.tasks import steps
 from fogactors.tasks.events import TaskDeadLettered, TaskEnded
 from fogactors.testing import eventually
+from tests.support.timings import fast
 from tests.tasks.harness import message, publish
 
 pytestmark = pytest.mark.asyncio
@@ -131,9 +131,8 @@ async def test_a_step_waits_for_the_store_and_does_not_run_again():
     assert charged == [7]
 
 
-async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails(monkeypatch):
-    monkeypatch.setattr(steps, "PATIENCE_S", 0.05)
-    async with shop.testing() as fog:
+async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails():
+    async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
         fog.store.away = True
         await pay.submit(1)
         assert "step 'charge': the store was unavailable" in (await fog.recorder.wait_for(TaskDeadLettered)).error

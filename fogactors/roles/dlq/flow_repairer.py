@@ -14,8 +14,6 @@ from fogactors.roles.base import RoleContext
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 
-REPAIR_S: Final = 1.0
-"""Seconds between two searches for due flows, and the deadline of one."""
 AT_ONCE: Final = 8
 """Flows that are advanced at the same time. The dead letters need some of the store's connections, too."""
 
@@ -25,6 +23,7 @@ class FlowRepairer(Actor[None]):
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None) -> None:
         self._store = context.store
+        self._timings = context.timings
         self._bus = bus
         self._advancer = Advancer(
             bus,
@@ -34,10 +33,11 @@ class FlowRepairer(Actor[None]):
             f"{context.node}/dlq-reaper",
             lambda event: self.ctx.emit(event),
             history,
+            context.timings,
         )
 
     async def on_start(self) -> None:
-        self.ctx.send_after(REPAIR_S, None)
+        self.ctx.send_after(self._timings.flow_repair_s, None)
 
     async def handle(self, message: None) -> None:
         advanced: list[bool] = []
@@ -48,11 +48,12 @@ class FlowRepairer(Actor[None]):
         async with anyio.create_task_group() as group:
             for flow_id in await self._due():
                 group.start_soon(advance, flow_id)
-        self.ctx.send_after(0.0 if len(advanced) == AT_ONCE and any(advanced) else REPAIR_S, None)
+        self.ctx.send_after(0.0 if len(advanced) == AT_ONCE and any(advanced) else self._timings.flow_repair_s, None)
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
             return []  # a publish would wait for the link, which waits for this actor to end
-        with anyio.move_on_after(REPAIR_S), suppress(StoreError):  # the heartbeat reports an unavailable store
+        # The heartbeat reports an unavailable store.
+        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             return await self._store.flows.due(AT_ONCE)
         return []

@@ -28,12 +28,6 @@ from fogactors.wire.topology import PARKED
 
 PREFETCH: Final = 64
 """Records in hand, and so the largest batch. A record may have a body of a megabyte or two, so not thousands."""
-LOOK_S: Final = 2.0
-"""Seconds between two questions for the index's position, and between two tries while it is unavailable."""
-PROOF_S: Final = 5.0
-"""Seconds for which the stream may take to deliver the record at the index's position."""
-STORE_TIMEOUT_S: Final = 2.0
-SWEEP_S: Final = 60.0
 SWEEP_TIMEOUT_S: Final = 10.0
 
 Step = Callable[[], Awaitable[None]]
@@ -82,6 +76,7 @@ class DLQIndexer(Actor[Step]):
     def __init__(self, context: RoleContext, bus: Bus) -> None:
         self._bus = bus
         self._store = context.store
+        self._timings = context.timings
         self._worker = f"{context.node}/dlq-reaper"
         self._dlq = context.dlq
         self._publish_s = context.executor(context.tiers.lightest.name).publish_timeout_s
@@ -98,8 +93,8 @@ class DLQIndexer(Actor[Step]):
         self._skipped = 0
 
     async def run(self) -> None:
-        self.ctx.send_every(LOOK_S, self._look)
-        self.ctx.send_every(SWEEP_S, self._sweep)
+        self.ctx.send_every(self._timings.index_poll_s, self._look)
+        self.ctx.send_every(self._timings.index_sweep_s, self._sweep)
         self._tell(self._look)
         await super().run()
 
@@ -129,7 +124,7 @@ class DLQIndexer(Actor[Step]):
             await self._work()
         elif self._is_behind(position):
             await self._read_again(position)
-        elif self._unproven_since is not None and self.ctx.now() - self._unproven_since >= PROOF_S:
+        elif self._unproven_since is not None and self.ctx.now() - self._unproven_since >= self._timings.index_verify_s:
             await self._open(self._position, rewind=True)
         elif position is not None:
             self._position = position
@@ -250,10 +245,10 @@ class DLQIndexer(Actor[Step]):
     async def _ask(self, answer: Awaitable[T]) -> T:
         """Wait for the index's answer. Raises `StoreError`."""
         try:
-            with anyio.fail_after(STORE_TIMEOUT_S):
+            with anyio.fail_after(self._timings.index_timeout_s):
                 result = await answer
         except TimeoutError:
-            raise StoreUnavailable(f"silent for {STORE_TIMEOUT_S:g} s") from None
+            raise StoreUnavailable(f"silent for {self._timings.index_timeout_s:g} s") from None
         self._emit_away(away=False)
         return result
 

@@ -64,9 +64,6 @@ PREFETCH: Final = 32
 RESULTS_PREFETCH: Final = 100
 """Results in hand. They are recorded together, so that the store also writes them to its disk together: one by one, the
 results of a busy minute would take several minutes."""
-LATER_S: Final = 1.0
-"""Seconds before an unavailable store is asked again, or a step is repeated that the broker refused."""
-STORE_TIMEOUT_S: Final = 1.0
 LIMIT_EVERY_S: Final = 60.0
 """The limits of the history are set again and again: the store may have lost them, and old records expire."""
 UNTOLD: Final = "result.untold"
@@ -98,6 +95,7 @@ class DLQReaper(ConsumerActor):
         super().__init__(bus)
         self._history = history
         self._store = context.store
+        self._timings = context.timings
         self._worker = f"{context.node}/dlq-reaper"
         config = context.executor(context.tiers.lightest.name)
         self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
@@ -116,7 +114,7 @@ class DLQReaper(ConsumerActor):
             return  # the link is about to restart this actor, and a publish would wait for it and delay that
         if not await message():
             # Not requeued: the broker would deliver it again at once, and again.
-            self.ctx.send_after(LATER_S, message)
+            self.ctx.send_after(self._timings.retry_s, message)
 
     # -- dead letters
 
@@ -321,15 +319,15 @@ class DLQReaper(ConsumerActor):
         """Call the store. Return None if it does not answer.
 
         An unavailable store is asked only once a second: each question to one that hangs would delay all that waits
-        behind it by `STORE_TIMEOUT_S`.
+        behind it by `Timings.store_timeout_s`.
         """
         if anyio.current_time() < self._ask_again_at:
             return None
         try:
-            with anyio.fail_after(STORE_TIMEOUT_S):
+            with anyio.fail_after(self._timings.store_timeout_s):
                 return await call(*args, **kwargs)
         except (StoreUnavailable, TimeoutError):
-            self._ask_again_at = anyio.current_time() + LATER_S
+            self._ask_again_at = anyio.current_time() + self._timings.retry_s
         except (StoreError, WireError):  # it refuses this question, or its answer cannot be read
             pass
         return None
@@ -353,6 +351,7 @@ class HistoryKeeper(Actor[None]):
 
     def __init__(self, context: RoleContext, config: HistoryConfig, writer: HistoryWriter) -> None:
         self._store = context.store
+        self._timings = context.timings
         self._config = config
         self._writer = writer
         self._limit_at = 0.0
@@ -361,12 +360,12 @@ class HistoryKeeper(Actor[None]):
         self.ctx.send_after(0.0, None)
 
     async def handle(self, message: None) -> None:
-        with anyio.move_on_after(STORE_TIMEOUT_S), suppress(StoreError):
+        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             if self.ctx.now() >= self._limit_at:
                 await self._store.history.limit(self._config.keep_s, self._config.max_mb << 20)
                 self._limit_at = self.ctx.now() + LIMIT_EVERY_S
             await self._writer.write()
-        self.ctx.send_after(LATER_S, None)
+        self.ctx.send_after(self._timings.retry_s, None)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         await self._writer.close()

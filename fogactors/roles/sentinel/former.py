@@ -34,8 +34,6 @@ PACE_S: Final = 1.0
 """Seconds between two looks that ask only port mappers and Redis."""
 BOOT_PACE_S: Final = 2.0
 """Seconds between two status calls while the broker boots: each call takes processor time from it."""
-COMES_S: Final = 3.0
-"""Seconds between two looks while a member is about to come up, or does not answer."""
 RESTS: Final = 2.0
 """A pause is at least this many times as long as the status call before it: on a busy machine a call takes seconds of
 processor time that the brokers need."""
@@ -149,10 +147,10 @@ class Former(SentinelActor):
                 return state.config.reach_every_s
             case plan.Ready(missing):
                 if self._silent or not await self._settle(missing):
-                    return self._pace(COMES_S)
+                    return self._pace(state.timings.cluster_poll_s)
                 # A missing node that boots is about to run: look again soon, so that the cluster knows of it.
                 boots = missing and "up" in (await reach(missing, state.config.epmd_port)).values()
-                return self._pace(COMES_S) if boots else state.config.watch_s
+                return self._pace(state.timings.cluster_poll_s) if boots else state.config.watch_s
 
     def _pace(self, rest_s: float) -> float:
         return max(rest_s, min(RESTS * self._status_s, LONGEST_REST_S))

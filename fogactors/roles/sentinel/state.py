@@ -22,6 +22,7 @@ from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
 from fogactors.messages import ClusterChange, ClusterFact
 from fogactors.store.types import Lease, Store
+from fogactors.timings import Timings
 
 
 class _NodeEvent(Struct, frozen=True, kw_only=True):
@@ -130,6 +131,7 @@ class SentinelState:
     """
 
     config: ClusterConfig
+    timings: Timings
     ctl: Ctl
     server: ServerProcess
     data: DataDir

@@ -17,8 +17,6 @@ from fogactors.store import CLUSTER_STOPPING
 STORE_S: Final = 5.0
 TURN_S: Final = 1.0
 """Seconds between two tries to get the stop lease, or the queues' answer."""
-AWAY_S: Final = 30.0
-"""Seconds for which a stop waits for Redis: a deploy of a whole stack restarts it together with the brokers."""
 
 
 class ServerKeeper(SentinelActor):
@@ -78,7 +76,7 @@ class Stopper(SentinelActor):
         state, wait_s = self._state, self._state.config.stop_wait_s
         holder: str | None = None
         answered_at = anyio.current_time()
-        away_s = min(AWAY_S, wait_s / 2)  # the other half is for the queues that need this node
+        away_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # the other half is for the quorum check
         while anyio.current_time() < deadline:
             try:
                 with anyio.fail_after(STORE_S):

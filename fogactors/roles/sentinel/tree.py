@@ -57,12 +57,13 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
     environ = environment(config, inherited)
     return SentinelState(
         config=config,
-        ctl=Ctl(config.node, config.command, environ),
+        ctl=Ctl(config.node, config.command, environ, context.timings),
         server=ServerProcess(config, environ),
         data=DataDir(config.data_dir, config.node),
         store=context.store,
         definitions=definitions,
         now=context.now,
+        timings=context.timings,
     )
 
 

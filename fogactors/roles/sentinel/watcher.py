@@ -29,8 +29,6 @@ CHANGE_TYPE: Final = "cluster.changed"
 EVENTS_CHANNEL: Final = "fog:cluster:events"
 REACH_EVERY_S: Final = 2.0
 NOTIFY_S: Final = 2.0
-CRITICAL_S: Final = 10.0
-"""Seconds before a tool that failed is run again: each run takes processor time while the cluster is in trouble."""
 
 
 class Fact(NamedTuple):
@@ -87,7 +85,7 @@ class Watcher(SentinelActor):
         for fact in sorted(facts - self._facts):
             await self._announce(fact, on=True)
         self._facts, self._seen = facts, status
-        self._ask_at = time.monotonic() + CRITICAL_S if critical is None else float("inf")
+        self._ask_at = time.monotonic() + self._state.timings.quorum_retry_s if critical is None else float("inf")
 
     def _status_of_silent(self, reached: Mapping[str, Reach]) -> Status | None:
         """Return the status of a server that runs but does not answer; None if it is not known.

@@ -14,15 +14,13 @@ import anyio
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.messages import Task
 from fogactors.store.types import Claim, Store
+from fogactors.timings import Timings
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
 """How long a key belongs to its task by default: a day."""
 KEY_LIMIT: Final = 200
 """Characters of a key."""
-PATIENCE_S: Final = 1.0
-"""How long to wait for another submitter to confirm its claim, which may be publishing the task at this moment."""
 LOOK_S: Final = 0.05
-LATER_S: Final = 1.0
 
 
 class IdempotencyKeys:
@@ -33,9 +31,13 @@ class IdempotencyKeys:
         publish: publishes a task.
         ttl_s: how long a key belongs to its task, in seconds.
         scope: separates the keys of submitters with different scopes.
+        timings: internal timeouts and intervals.
     """
 
-    def __init__(self, store: Store, publish: Callable[[Task], Awaitable[None]], ttl_s: float, scope: str = "") -> None:
+    def __init__(
+        self, store: Store, publish: Callable[[Task], Awaitable[None]], ttl_s: float, scope: str, timings: Timings
+    ) -> None:
+        self._timings = timings
         self._store = store
         self._publish = publish
         self._ttl_s = ttl_s
@@ -102,10 +104,10 @@ class IdempotencyKeys:
                 del self._unconfirmed[scoped]
             if not self._unconfirmed:
                 self._has_unconfirmed = anyio.Event()
-            await anyio.sleep(LATER_S)
+            await anyio.sleep(self._timings.retry_s)
 
     async def _claim(self, scoped: str, task_id: str, ttl_s: float) -> Claim:
-        deadline = anyio.current_time() + PATIENCE_S
+        deadline = anyio.current_time() + self._timings.claim_wait_s
         while True:
             claim = await self._store.claim(scoped, task_id, ttl_s=ttl_s)
             if claim.confirmed or claim.task_id == task_id or anyio.current_time() >= deadline:

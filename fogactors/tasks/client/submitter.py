@@ -46,6 +46,7 @@ from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import longest_s, too_far, too_long
 from fogactors.tasks.tracing import causation_id, correlation_id, sending
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 
@@ -54,8 +55,6 @@ R = TypeVar("R")
 
 AT_ONCE: Final = 200
 """How many publishes of `submit_many` wait for their confirm at the same time."""
-POLL_S: Final = 1.0
-"""How often a waiting handle asks the store, in case its notification was lost."""
 CLOSE_S: Final = 3.0
 """The deadline for closing the reply queue."""
 CLOCK_S: Final = 30.0
@@ -84,6 +83,7 @@ class Submitter:
         scope: separates the idempotency keys of submitters with different scopes.
         max_body: the largest size of a task in bytes, if it is less than the bus allows.
         history: whether to write to the history that a task is queued.
+        timings: internal timeouts and intervals, for tests.
     """
 
     def __init__(
@@ -101,10 +101,12 @@ class Submitter:
         scope: str = "",
         max_body: int | None = None,
         history: bool = False,
+        timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
         self.id = secrets.token_hex(8)
         self._bus = bus
         self._store = store
+        self._timings = timings
         self._tiers = tiers
         self._routes = routes or TierRoutes(tiers.lightest.name)
         self._route = lru_cache(self._routes.of)
@@ -113,9 +115,11 @@ class Submitter:
         self._now = now or store.clock.now
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
-        self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, scope)
+        self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, scope, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
-        self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", _log.warning, self._history)
+        self._advancer = Advancer(
+            bus, store, self._now, result_ttl_s, "submitter", _log.warning, self._history, timings
+        )
         self._number = itertools.count(1)
         self._waiting: dict[str, set[anyio.Event]] = {}
         self._waits: set[anyio.CancelScope] = set()
@@ -396,7 +400,7 @@ class Submitter:
                         result, unavailable = None, f"; its record cannot be read: {error}"
                     if result is not None:
                         return result
-                    with anyio.move_on_after(POLL_S):
+                    with anyio.move_on_after(self._timings.result_poll_s):
                         await event.wait()
                     if event.is_set():  # the notification may come before a replica of the store has the result
                         event = self._again(task_id, event)
@@ -467,14 +471,14 @@ class Submitter:
 
     async def _read_clock(self) -> None:
         """Read the store's clock regularly. Processes with roles do so at each heartbeat, but a client has none."""
-        wait_s = CLOCK_S if self._store.clock.is_shared else POLL_S
+        wait_s = CLOCK_S if self._store.clock.is_shared else self._timings.retry_s
         while True:
             await anyio.sleep(wait_s)
             try:
                 await self._store.read_clock()
                 wait_s = CLOCK_S
             except StoreError:
-                wait_s = POLL_S
+                wait_s = self._timings.retry_s
 
     async def _listen(self) -> None:
         while True:
@@ -485,7 +489,7 @@ class Submitter:
                             event.set()
             except StoreError:
                 pass  # unavailable, or without permission: the handles poll
-            await anyio.sleep(POLL_S)
+            await anyio.sleep(self._timings.retry_s)
 
 
 def _until(not_before: datetime, now: datetime) -> float:

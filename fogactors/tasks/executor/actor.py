@@ -50,7 +50,7 @@ from fogactors.tasks.executor.attempt import (
     error_of,
 )
 from fogactors.tasks.executor.budget import MemoryBudget
-from fogactors.tasks.executor.cancellations import LOAD_TIMEOUT_S, Cancellations, Loader
+from fogactors.tasks.executor.cancellations import Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.inspection import MOST_RUNNING, Inspection, machine
@@ -88,7 +88,6 @@ results."""
 
 _TICK = object()
 """Message to self: check the conditions that depend on time."""
-TICK_S: Final = 1.0
 
 
 class TierExecutor(Actor[Any]):
@@ -134,15 +133,15 @@ class TierExecutor(Actor[Any]):
         self._history = HistoryWriter(store, config.worker) if config.history else None
         self._tasks: TaskGroup
         self._jobs: Jobs
-        self._cancelled = Cancellations(store, lambda: self._cancel(self._cancelled.should_stop))
-        self._paused_queues = Loader(self._load_paused_queues)
+        self._cancelled = Cancellations(store, lambda: self._cancel(self._cancelled.should_stop), config.timings)
+        self._paused_queues = Loader(self._load_paused_queues, config.timings)
 
     # -- start, messages and stop
 
     async def on_start(self) -> None:
         config, now, emit = self._config, self.ctx.now, self.ctx.emit
         routes = config.routes or TierRoutes(self._tiers.lightest.name)
-        self._steps = StepStore(self._store, config.step_ttl_s, config.result_inline_bytes)
+        self._steps = StepStore(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
         current_store.set(self._steps)  # before `Jobs` copies the context
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
@@ -173,7 +172,12 @@ class TierExecutor(Actor[Any]):
         self._settler = Settler(
             self._bus,
             GuardedStore(
-                self._store, worker=config.worker, emit=emit, now=config.now, result_ttl_s=config.result_ttl_s
+                self._store,
+                worker=config.worker,
+                emit=emit,
+                now=config.now,
+                result_ttl_s=config.result_ttl_s,
+                timings=config.timings,
             ),
             worker=config.worker,
             emit=emit,
@@ -184,7 +188,9 @@ class TierExecutor(Actor[Any]):
             history=self._history,
         )
         self._limiter = Limiter(self._store, config, emit=emit, wake=self._wake, stop=self._on_permit_lost)
-        advancer = Advancer(self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history)
+        advancer = Advancer(
+            self._bus, self._store, config.now, config.result_ttl_s, config.worker, emit, self._history, config.timings
+        )
         self._flows = FlowSteps(advancer, self._settler.store, self._jobs)
         self._watchdog = Watchdog(
             self._bus,
@@ -209,7 +215,8 @@ class TierExecutor(Actor[Any]):
                 tasks.start_soon(self._limiter.listen)
                 if self._history is not None:
                     tasks.start_soon(self._history.run)
-                tick_s = min(TICK_S, max(self._config.help_after_s, 0.05)) if self._intake.can_help else TICK_S
+                tick_s = self._config.timings.executor_tick_s
+                tick_s = min(tick_s, max(self._config.help_after_s, 0.05)) if self._intake.can_help else tick_s
                 self.ctx.send_every(tick_s, _TICK)
                 await super().run()
             except Exception as error:
@@ -296,7 +303,7 @@ class TierExecutor(Actor[Any]):
 
     async def _begin(self) -> None:
         await self._settler.store.read_clock()
-        with anyio.move_on_after(LOAD_TIMEOUT_S):
+        with anyio.move_on_after(self._config.timings.store_timeout_s):
             await self._cancelled.wait_loaded()
             await self._paused_queues.wait_loaded()
         if self._refuses is None and not self._intake.generation:
@@ -585,7 +592,7 @@ class TierExecutor(Actor[Any]):
         """Hold more tasks in reserve while they are short, and fewer while they are long."""
         config, now = self._config, self.ctx.now()
         passed_s = now - self._counted_since
-        if not config.follows_pace or passed_s < TICK_S / 2:
+        if not config.follows_pace or passed_s < self._config.timings.executor_tick_s / 2:
             return
         self._pace = max(self._ended / passed_s, self._pace / 2)  # a short break changes little
         self._counted_since, self._ended = now, 0

@@ -16,21 +16,17 @@ from fogactors.errors import StoreError, WireError
 from fogactors.messages import Task
 from fogactors.store.types import Store
 from fogactors.tasks.executor.flows import flow_of
+from fogactors.timings import Timings
 
 MOST_TOLD: Final = 100_000
 """Cancellations to remember from commands. The store has all of them, and each new connection loads them again."""
-
-LOAD_TIMEOUT_S: Final = 1.0
-"""How long a starting executor waits for the store before it accepts tasks without it."""
-LOAD_ALL_S: Final = 30.0
-"""The deadline of one load. A hundred thousand cancellations take about a third of a second."""
-LATER_S: Final = 1.0
 
 
 class Loader:
     """A loop that calls `load` at its start and after each `refresh`, and repeats it while the store is unavailable."""
 
-    def __init__(self, load: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, load: Callable[[], Awaitable[None]], timings: Timings) -> None:
+        self._timings = timings
         self._call = load
         self._stale = anyio.Event()
         self._loaded = anyio.Event()
@@ -40,18 +36,18 @@ class Loader:
         while True:
             self._stale = anyio.Event()  # before the call, so that a refresh during it is not missed
             try:
-                with anyio.fail_after(LOAD_ALL_S):
+                with anyio.fail_after(self._timings.store_load_s):
                     await self._call()
             except (StoreError, TimeoutError):
-                await anyio.sleep(LATER_S)
+                await anyio.sleep(self._timings.retry_s)
                 continue
             self._loaded.set()
             await self._stale.wait()
 
     async def wait_loaded(self) -> None:
-        """Wait until the store has answered, at most for `LOAD_TIMEOUT_S`."""
+        """Wait until the store has answered, at most for `Timings.store_timeout_s`."""
         if not self._loaded.is_set():
-            with anyio.move_on_after(LOAD_TIMEOUT_S):
+            with anyio.move_on_after(self._timings.store_timeout_s):
                 await self._loaded.wait()
 
     def refresh(self) -> None:
@@ -62,8 +58,8 @@ class Loader:
 class Cancellations(Loader):
     """The cancelled tasks, as a set. `changed` is called when there are new ones, which may be running."""
 
-    def __init__(self, store: Store, changed: Callable[[], None]) -> None:
-        super().__init__(self._load)
+    def __init__(self, store: Store, changed: Callable[[], None], timings: Timings) -> None:
+        super().__init__(self._load, timings)
         self._store = store
         self._changed = changed
         self._recorded: dict[str, int] = {}
@@ -93,7 +89,7 @@ class Cancellations(Loader):
     async def look_up(self, task_id: str) -> None:
         """Ask the store which generation of a task was cancelled. A later replay has a newer one and must run."""
         try:
-            with anyio.fail_after(LOAD_TIMEOUT_S):
+            with anyio.fail_after(self._timings.store_timeout_s):
                 result = await self._store.result(task_id)
         except (StoreError, WireError, TimeoutError):
             return

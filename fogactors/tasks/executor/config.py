@@ -14,6 +14,7 @@ from fogactors.tasks.routes import Routes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, utc_now
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, Topology
 
 
@@ -66,6 +67,7 @@ class ExecutorConfig:
     """Whether results are also published to `results.success` and `results.failed`."""
     history: bool = False
     """Whether attempts are written to the history."""
+    timings: Timings = DEFAULT_TIMINGS
 
     @property
     def worker(self) -> str:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.messages import Task
-from fogactors.store.breaker import ASK_AGAIN_S, GuardedStore
+from fogactors.store.breaker import GuardedStore
 from fogactors.store.flows import ResultPage, node_of
 from fogactors.tasks.executor.attempt import Cancelled, GaveUp, NotRun
 from fogactors.tasks.executor.jobs import Jobs
@@ -22,9 +22,6 @@ from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import current_results, paged_type, read_items, read_value
 from fogactors.tasks.task import TaskDef
 
-FRESH_S: Final = 0.1
-"""Seconds for which the store's answer, whether a flow has ended, holds for all its steps. A request for each step
-would cost more than a short step."""
 COLLECT_S: Final = 0.1
 """Seconds between two advances of a flow with a full window. Its workers have work, and large batches cost less."""
 
@@ -97,7 +94,7 @@ class FlowSteps:
 
         answer = self._has_ended[flow_id] = self._jobs.loop.create_future()
         answer.set_result(bool(await self._store.read(ask)))
-        self._jobs.loop.call_later(FRESH_S, self.forget, flow_id)
+        self._jobs.loop.call_later(self._advancer.timings.flow_cache_s, self.forget, flow_id)
         return answer.result()
 
     async def _read_patiently(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
@@ -108,7 +105,7 @@ class FlowSteps:
                 try:
                     return await self._flows.results(flow_id, node, start)
                 except StoreUnavailable:
-                    await anyio.sleep(ASK_AGAIN_S)
+                    await anyio.sleep(self._advancer.timings.retry_s)
 
         async for each in read_items(read, gather):
             yield from_json(each, item)

@@ -43,8 +43,6 @@ MOST_WAITING: Final = 1000
 """Tasks that may wait in one executor."""
 ANSWER_S: Final = 2.0
 """The deadline of one call to the store."""
-POLL_S: Final = 2.0
-"""How often the first waiting task of a limit asks, in case a notice was lost or the store is unavailable."""
 OUTAGE_DELAY_S: Final = 16.0
 """The delay of tasks beyond `MOST_WAITING` while the store is unavailable."""
 
@@ -140,7 +138,8 @@ class Limiter:
         """
         request = self._requests.get(held) or self._add(held, self._permit(held, limit))
         permit, asked = request.permit, self._loop.time()
-        request.again_at = asked + POLL_S  # before the call, because a notice may overtake the answer
+        # Set before the call, because a notification may arrive before the reply.
+        request.again_at = asked + self._config.timings.limit_poll_s
         try:
             wait = await self._ask(permit)
         except StoreError:
@@ -180,7 +179,7 @@ class Limiter:
         except StoreError as error:
             if self._unavailable_until is None:
                 self._emit(LimitsUnavailable(at=self._config.now(), worker=self._config.worker, error=str(error)))
-            self._unavailable_until = self._loop.time() + POLL_S / 2
+            self._unavailable_until = self._loop.time() + self._config.timings.limit_poll_s / 2
             raise
         self._unavailable_until = None
         return wait
@@ -221,7 +220,7 @@ class Limiter:
                         key, _, ticket = notice.partition("\n")
                         if key in self._waiting:
                             self._call(self._waiting[key], ticket)
-            await anyio.sleep(POLL_S)
+            await anyio.sleep(self._config.timings.limit_poll_s)
 
     def _add(self, held: Held, permit: Permit) -> _Request:
         request = self._requests[held] = _Request(held, permit)

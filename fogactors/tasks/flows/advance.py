@@ -6,9 +6,9 @@ that is due, which repairs a crash of any of them:
 | crash after | then |
 |---|---|
 | a step's result is recorded | the flow is due |
-| steps are taken | they are taken again after `LEASE_S` |
+| steps are taken | they are taken again after `Timings.flow_lease_s` |
 | steps are published | the same, unless they have ended; the copies have the same ids, and one result each |
-| the flow's result is recorded | the flow is due again after `LEASE_S`, and is closed |
+| the flow's result is recorded | the flow is due again after `Timings.flow_lease_s`, and is closed |
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from fogactors.store.types import Store
 from fogactors.tasks.events import FlowDelayed
 from fogactors.tasks.flows.results import error_of
 from fogactors.tasks.history import HistoryWriter
+from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX
 
@@ -37,8 +38,6 @@ WINDOW: Final = 2000
 """Steps of one flow that are published and have not ended. The others wait in the store, so a large flow does not fill
 its queue, which holds 10,000 tasks."""
 PUBLISH_S: Final = 5.0
-LEASE_S: Final = 10.0
-"""Seconds after which steps are published again if nobody has confirmed them. Longer than `PUBLISH_S`."""
 
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
 """The note in the result of a flow that ends with a gather. The list may be larger than a result may be."""
@@ -59,6 +58,7 @@ class Advancer:
         worker: its name in log events.
         emit: takes log events.
         history: gets records of the steps, and of the flow as their parent.
+        timings: internal timeouts and intervals.
     """
 
     bus: Bus
@@ -68,6 +68,7 @@ class Advancer:
     worker: str
     emit: Callable[[FlowDelayed], None]
     history: HistoryWriter | None
+    timings: Timings
 
     async def advance(self, flow_id: str) -> int | None:
         """Do the work that is due in a flow, and return the number of its steps at the broker.
@@ -79,7 +80,7 @@ class Advancer:
                 await self.store.read_clock()
             published = 0
             while True:
-                taken = await self.store.flows.take(flow_id, WINDOW, LEASE_S)
+                taken = await self.store.flows.take(flow_id, WINDOW, self.timings.flow_lease_s)
                 if taken.has_ended:
                     await self._finish(flow_id)
                 elif taken.steps:

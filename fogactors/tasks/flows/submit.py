@@ -24,10 +24,6 @@ from fogactors.wire.codec import encode
 
 R = TypeVar("R")
 
-ABANDONED_S: Final = 300.0
-"""Seconds without a batch after which the submitter counts as dead, and its flow fails."""
-BATCH_S: Final = 0.5
-"""Seconds after which a batch ends with its next step, so that a slow generator keeps its flow alive."""
 ABORT_S: Final = 3.0
 MAX_STEP_BYTES: Final = 512 * 1024
 """A batch with such a step still fits into one call to the store of `fogactors up`."""
@@ -66,28 +62,28 @@ class Submission(Generic[R]):
         self._has_begun = False
         self._has_ended = False
 
-    async def run(self) -> None:
+    async def run(self, batch_size: int = PAGE) -> None:
         """Submit the whole flow. Raises what `Flow.submit` raises."""
         try:
-            for batch in self.batches():
+            for batch in self.batches(batch_size):
                 await self.add(batch)
         except BaseException as error:
             await self.abort(error)
             raise
 
-    def batches(self) -> Iterator[list[Node]]:
+    def batches(self, batch_size: int = PAGE) -> Iterator[list[Node]]:
         """Yield the nodes of the flow, until it is complete or has ended."""
         for _ in Plan(self._flow, is_trial=True):
             pass
-        batch, size, until = list[Node](), 0, time.monotonic() + BATCH_S
+        batch, size, until = list[Node](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
         for node in map(self._with_task, self._plan):
             batch.append(node)
             size += len(node.task)
-            if len(batch) == PAGE or size >= PAGE_BYTES or time.monotonic() > until:
+            if len(batch) == batch_size or size >= PAGE_BYTES or time.monotonic() > until:
                 yield batch
                 if self._has_ended:
                     return
-                batch, size, until = list[Node](), 0, time.monotonic() + BATCH_S
+                batch, size, until = list[Node](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
         if batch:
             yield batch
 
@@ -95,13 +91,13 @@ class Submission(Generic[R]):
         """Store a batch, and publish the steps that are ready. Raises `StoreError`."""
         advancer, head = self._advancer, self._head
         is_first, self._has_begun = not self._has_begun, True
-        self._has_ended = not await advancer.store.flows.add(head, batch, ABANDONED_S)
+        self._has_ended = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
 
     async def abort(self, error: BaseException) -> None:
-        """End the flow as failed. If the store is unavailable, an incomplete flow fails after `ABANDONED_S`."""
+        """End the flow as failed. If the store is unavailable, the flow fails later as abandoned."""
         advancer = self._advancer
         if self._has_begun:
             with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):

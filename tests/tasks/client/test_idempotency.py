@@ -7,13 +7,13 @@ from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.messages import Task
 from fogactors.store import Keyspace, MemoryStore
-from fogactors.tasks.client import idempotency
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskEnded
 from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing import eventually
 from fogactors.testing.kit import TIERS
+from fogactors.timings import Timings
 from fogactors.wire import decode, fog_topology
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, Refusing, fog, settled
@@ -23,11 +23,7 @@ pytestmark = pytest.mark.asyncio
 ORDER_7 = tasks.note.options(idempotency_key="order-7")
 
 
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    monkeypatch.setattr(idempotency, "PATIENCE_S", 0.1)
-    monkeypatch.setattr(idempotency, "LOOK_S", 0.01)
-    monkeypatch.setattr(idempotency, "LATER_S", 0.01)
+TIMINGS = Timings(claim_wait_s=0.1, retry_s=0.01, result_poll_s=0.1)
 
 
 class Shops:
@@ -52,7 +48,7 @@ class Shops:
         bus = MemoryBus(self.broker)
         await bus.open()
         store = wrap(MemoryStore(self.store))
-        submitter = Submitter(bus, store, Tiers(TIERS), publish_timeout_s=0.1, idempotency_ttl_s=100)
+        submitter = Submitter(bus, store, Tiers(TIERS), publish_timeout_s=0.1, idempotency_ttl_s=100, timings=TIMINGS)
         self.open.append(await submitter.__aenter__())
         return submitter
 
@@ -75,7 +71,7 @@ async def test_a_second_submit_with_a_key_publishes_nothing():
 
 
 async def test_the_handle_of_a_second_submit_has_the_result():
-    async with fog() as system:
+    async with fog(timings=TIMINGS) as system:
         assert [await (await system.submit(ORDER_7, name)).result(5) for name in ("a", "b")] == ["a", "a"]
         assert tasks.runs == {"a": 1}
 
@@ -132,7 +128,7 @@ async def test_after_a_crash_before_the_publish_the_next_submit_uses_the_same_id
 
 
 async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_recorded_once():
-    async with fog() as system:
+    async with fog(timings=TIMINGS) as system:
         store = Hanging(MemoryStore(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
@@ -149,7 +145,7 @@ async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_reco
 
 
 async def test_an_ended_task_with_an_unconfirmed_key_is_not_published_again():
-    async with fog() as system:
+    async with fog(timings=TIMINGS) as system:
         store = Hanging(MemoryStore(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
@@ -203,7 +199,7 @@ async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expir
     """The key was never confirmed, so the next submit publishes the task again. The ended attempts must not suppress
     it.
     """
-    async with fog() as system:
+    async with fog(timings=TIMINGS) as system:
         store = Hanging(MemoryStore(system.store), "confirm")
         system.fail_next(tasks.note, ValueError("no"))
         again = ORDER_7.options(retry=RetryPolicy(attempts=3))

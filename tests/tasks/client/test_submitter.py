@@ -23,14 +23,15 @@ from fogactors.errors import (
 )
 from fogactors.messages import ErrorInfo, Task, TaskResult
 from fogactors.store import Clock, Keyspace, MemoryStore
-from fogactors.tasks.client import submitter as client
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.task import Registry, task
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import TIERS, eventually
+from fogactors.timings import Timings
 from fogactors.wire import decode, encode, fog_topology
+from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog
 
@@ -204,9 +205,8 @@ async def test_several_callers_wait_for_one_result():
         assert not system.submitter._waiting
 
 
-async def test_a_notification_wakes_waiting_callers_at_once(monkeypatch):
-    monkeypatch.setattr(client, "POLL_S", 60)
-    async with fog() as system:
+async def test_a_notification_wakes_waiting_callers_at_once():
+    async with fog(timings=Timings(result_poll_s=60)) as system:
         assert await (await system.submit(tasks.nap, 0.05)).result(5) == 0.05
 
 
@@ -217,16 +217,17 @@ async def test_a_result_is_found_without_its_notification():
         assert system.store.notices_lost > 0
 
 
-async def test_a_submitter_listens_again_after_the_store_has_recovered(monkeypatch):
+async def test_a_submitter_listens_again_after_the_store_has_recovered():
     async with fog() as system:
         system.store.away = True
-        async with Submitter(system.bus, MemoryStore(system.store), system.tiers) as submitter:
+        async with Submitter(
+            system.bus, MemoryStore(system.store), system.tiers, timings=fast(result_poll_s=60)
+        ) as submitter:
             handle = await submitter.submit(tasks.hold, "a")
             await eventually(lambda: tasks.runs["a"] == 1, "it runs")
             system.store.away = False
             channel = f"fog:done:{submitter.id}"
             await eventually(lambda: channel in system.store._listeners, "it listens")
-            monkeypatch.setattr(client, "POLL_S", 60)
             tasks.gate("a").set()
             assert await handle.result(5) == "a"
 

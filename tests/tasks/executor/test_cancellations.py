@@ -14,6 +14,7 @@ from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.requests import Cancel, Pause, Resume, Where
 from fogactors.testing.kit import eventually
+from tests.support.timings import FAST
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish
 
@@ -149,7 +150,7 @@ async def test_a_delivery_right_after_the_command_is_cancelled():
 
 
 async def test_an_older_generation_does_not_replace_a_newer_one():
-    known = Cancellations(Recorded({"a": 1, "b": 0}), lambda: None)
+    known = Cancellations(Recorded({"a": 1, "b": 0}), lambda: None, FAST)
     known.add("a")
     known.add("c")
     async with anyio.create_task_group() as group:
@@ -164,7 +165,7 @@ async def test_an_older_generation_does_not_replace_a_newer_one():
 
 async def test_cancellations_from_commands_do_not_replace_those_from_the_store(monkeypatch):
     monkeypatch.setattr(cancellations, "MOST_TOLD", 3)
-    known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None)
+    known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.wait_loaded()
@@ -177,7 +178,7 @@ async def test_cancellations_from_commands_do_not_replace_those_from_the_store(m
 
 async def test_a_refresh_is_repeated_after_the_store_did_not_answer():
     store = Recorded({})
-    known = Cancellations(store, lambda: None)
+    known = Cancellations(store, lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.wait_loaded()

@@ -3,9 +3,9 @@
 import pytest
 
 from fogactors.tasks.events import TaskHandedBack, TaskRefused, TaskStarted
-from fogactors.tasks.executor import actor
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.testing.kit import eventually
+from fogactors.timings import Timings
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
@@ -17,9 +17,8 @@ def test_a_longer_time_limit_shortens_the_wait_in_the_run_queue(limit_s, wait_s)
 
 @pytest.mark.asyncio
 async def test_an_overdue_task_is_handed_back_and_runs_later(monkeypatch):
-    monkeypatch.setattr(actor, "TICK_S", 0.05)
     monkeypatch.setattr(ExecutorConfig, "max_wait_s", lambda self, limit_s: 0.2 if limit_s == 7 else 60.0)
-    async with fog(look_ahead=4) as system:
+    async with fog(look_ahead=4, timings=Timings(executor_tick_s=0.05)) as system:
         for name in "abcd":
             await system.submit(tasks.hold, name, "all")
         await eventually(lambda: sum(tasks.runs.values()) == 4, "no slot is free")

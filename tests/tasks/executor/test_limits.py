@@ -29,6 +29,7 @@ from fogactors.tasks.retry import step_for
 from fogactors.testing import eventually
 from fogactors.wire.topology import RETRY_STEPS_S
 from tests.integration.fog import until
+from tests.support.timings import fast
 from tests.tasks.harness import message, publish, settled
 
 pytestmark = pytest.mark.asyncio
@@ -90,10 +91,9 @@ async def test_executors_share_the_limit_and_use_all_of_it():
     assert (shop.most, len(shop.started)) == (3, 20)
 
 
-async def test_short_tasks_start_in_order_without_waiting_for_a_delay_or_a_poll(monkeypatch):
-    monkeypatch.setattr(limiter, "POLL_S", 3600)
+async def test_short_tasks_start_in_order_without_waiting_for_a_delay_or_a_poll():
     shop = Shop(at_once=1)
-    async with shop.testing(skip_delays=False):
+    async with shop.testing(skip_delays=False, timings=fast(limit_poll_s=3600)):
         with anyio.fail_after(30):
             await shop.finish(await shop.submit(200))
     assert shop.started == list(range(200))
@@ -150,10 +150,9 @@ async def test_a_cancelled_task_leaves_the_waiting_list(monkeypatch):
     assert shop.started == [0, 2]
 
 
-async def test_a_waiting_task_starts_without_a_notice(monkeypatch):
-    monkeypatch.setattr(limiter, "POLL_S", 0.05)
+async def test_a_waiting_task_starts_without_a_notice():
     shop = Shop(at_once=1)
-    async with shop.testing(limit_lease_s=3600) as fog:
+    async with shop.testing(limit_lease_s=3600, timings=fast(limit_poll_s=0.05)) as fog:
         fog.store.drop_notices = True
         handles = await shop.submit(3)
         await wait_limited(handles[2])
@@ -230,10 +229,9 @@ async def test_two_copies_that_wait_side_by_side_count_no_crash_and_run_once():
     assert shop.started == [0, 1]
 
 
-async def test_without_the_store_limited_tasks_wait_and_others_run(monkeypatch):
-    monkeypatch.setattr(limiter, "POLL_S", 0.05)
+async def test_without_the_store_limited_tasks_wait_and_others_run():
     shop = Shop(at_once=5)
-    async with shop.testing() as fog:
+    async with shop.testing(timings=fast(limit_poll_s=0.05)) as fog:
         fog.store.away = True
         handles = await shop.submit(20)
         await shop.plain.submit()
@@ -244,10 +242,9 @@ async def test_without_the_store_limited_tasks_wait_and_others_run(monkeypatch):
         assert len(fog.recorder.of(LimitsUnavailable)) == 1
 
 
-async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again(monkeypatch):
-    monkeypatch.setattr(limiter, "POLL_S", 0.05)
+async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again():
     shop = Shop(at_once=1)
-    async with shop.testing(limit_lease_s=1.0) as fog:
+    async with shop.testing(limit_lease_s=1.0, timings=fast(limit_poll_s=0.05)) as fog:
         handles = await shop.submit(1)
         await fog.recorder.wait_for(TaskStarted)
         fog.store.away = True

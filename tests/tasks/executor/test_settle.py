@@ -13,6 +13,7 @@ from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLe
 from fogactors.tasks.executor.settle import announce
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import RESULTS
+from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish, settled
 
@@ -55,15 +56,14 @@ async def test_a_hanging_store_counts_as_unavailable():
         assert handle.id
 
 
-async def test_a_hanging_store_delays_few_tasks(monkeypatch):
-    monkeypatch.setattr(breaker, "ASK_AGAIN_S", 60.0)
+async def test_a_hanging_store_delays_few_tasks():
     hanging = []
 
     def hang(store):
         hanging.append(Hanging(store, "record_new", "record", "result"))
         return hanging[-1]
 
-    async with fog(wrap_store=hang, roles=("tier-executor",)) as system:
+    async with fog(wrap_store=hang, roles=("tier-executor",), timings=fast(retry_s=60.0)) as system:
         for n in range(40):
             await system.submit(tasks.add, n, 1)
         await system.recorder.wait_for(TaskEnded, count=40)
@@ -96,10 +96,11 @@ async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
         assert not system.recorder.of(DuplicateResult)
 
 
-async def test_reads_do_not_delay_the_recovery_check(monkeypatch):
-    monkeypatch.setattr(breaker, "ASK_AGAIN_S", 0.05)
+async def test_reads_do_not_delay_the_recovery_check():
     store, told = MemoryStore(memory := Keyspace()), []
-    its = breaker.GuardedStore(store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60)
+    its = breaker.GuardedStore(
+        store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60, timings=FAST
+    )
     memory.away = True
     assert await its.record(TaskResult(task_id="a-1", name="t", state="failed", finished=datetime.now(UTC))) is None
     memory.away = False
