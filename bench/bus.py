@@ -38,7 +38,7 @@ import anyio
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, ChildSpec
-from fogactors.messages import PRIORITIES, Task
+from fogactors.messages import PRIORITIES, TaskMessage
 from fogactors.runtime.boot import GC_AFTER
 from fogactors.store import Keyspace, MemoryStore, Store
 from fogactors.store.client import RedisStore
@@ -114,7 +114,8 @@ async def measure(work: Callable[[], Awaitable[object]], count: int) -> Figure:
 def bodies(count: int, name: str = NOOP) -> list[bytes]:
     submitter, now = secrets.token_hex(8), datetime.now(UTC)
     return [
-        encode(Task(id=f"{submitter}-{n:x}", name=name, tier=TIER, created=now, origin=QUEUE)) for n in range(count)
+        encode(TaskMessage(id=f"{submitter}-{n:x}", name=name, tier=TIER, created=now, origin=QUEUE))
+        for n in range(count)
     ]
 
 

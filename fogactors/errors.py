@@ -190,7 +190,7 @@ class ResultTimeout(TaskError):
     """The result was not there in time; the task may still run."""
 
 
-class SubmittedInPart(TaskError):
+class PartiallySubmitted(TaskError):
     """Some of many tasks were not submitted. `handles`: of those that were."""
 
     def __init__(self, message: str | None = None, handles: Sequence[Any] = ()) -> None:

@@ -9,7 +9,7 @@ The rules, which the golden tests freeze:
 * Times are RFC 3339 in UTC; durations are seconds. `args`, `value` and `data` are raw JSON, decoded once, by their
   user.
 * What can be read can be written again, stored and counted with: a field whose value is out of its range (`Text`,
-  `Count`, `Tries`, `Number`, `Seconds`, `UTC`) makes the message malformed.
+  `Count`, `AttemptCount`, `Number`, `Seconds`, `UTC`) makes the message malformed.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ Text = Annotated[str, Meta(max_length=1000)]
 """A name or an id. Its length is bounded (in characters), because it goes into keys, log lines and dead letters: one of
 a megabyte would make a dead letter that no queue takes."""
 
-LetterId = Annotated[str, Meta(max_length=1300)]
+DeadLetterId = Annotated[str, Meta(max_length=1300)]
 """The id of a message, or for an event its id with the queue of its group behind."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 """A whole number that a double holds exactly: Redis and other languages count with those."""
 
-Tries = Annotated[int, Meta(ge=0, le=1_000_000_000)]
+AttemptCount = Annotated[int, Meta(ge=0, le=1_000_000_000)]
 """How often something was tried, published or replayed. Sums of them are still a `Count`."""
 
 Attempt = Annotated[int, Meta(ge=1, le=1_000_000_000)]
@@ -87,7 +87,7 @@ class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
     traceback: Annotated[str, Meta(max_length=80_000)] | None = None
 
 
-class Task(Struct, kw_only=True, omit_defaults=True):
+class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     """Work to do. `id` is `<submitter>-<n>` (see `fogactors.Submitter`) or whatever a foreign client chose.
 
     `attempt` counts the runs that ended in a failure or are running (first run: 1); `hops` counts republishes;
@@ -112,10 +112,10 @@ class Task(Struct, kw_only=True, omit_defaults=True):
     cpu: Number | None = None
     memory_mb: Count | None = None
     attempt: Attempt = 1
-    max_attempts: Tries = 1
-    hops: Tries = 0
-    generation: Tries = 0
-    crashes: Tries = 0
+    max_attempts: AttemptCount = 1
+    hops: AttemptCount = 0
+    generation: AttemptCount = 0
+    crashes: AttemptCount = 0
     unknown_s: Seconds = 0.0
     created: UTC
     not_before: UTC | None = None
@@ -161,7 +161,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     traceparent: Text | None = None
 
 
-class Event(Struct, kw_only=True, omit_defaults=True):
+class EventMessage(Struct, kw_only=True, omit_defaults=True):
     """A domain event.
 
     Attributes:
@@ -192,7 +192,7 @@ class DeadLetter(Struct, kw_only=True, omit_defaults=True):
     """
 
     schema: str = _schema("dead_letter/1")
-    id: LetterId
+    id: DeadLetterId
     reason: Reason
     body: bytes
     content_type: Text = "application/json"
@@ -210,11 +210,11 @@ class DeadLetter(Struct, kw_only=True, omit_defaults=True):
     traceparent: Text | None = None
 
 
-LetterState = Literal["parked", "replayed", "purged"]
+DeadLetterState = Literal["parked", "replayed", "purged"]
 """The state of a dead letter: stored, published again, or removed from the list."""
 
 
-class DeadLetterFate(Struct, kw_only=True, omit_defaults=True):
+class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
     """A change of a dead letter's state, as an entry in the stream.
 
     Attributes:
@@ -224,15 +224,15 @@ class DeadLetterFate(Struct, kw_only=True, omit_defaults=True):
     """
 
     schema: str = _schema("dead_letter_fate/1")
-    id: LetterId
+    id: DeadLetterId
     generation: Count = 0
-    state: LetterState
+    state: DeadLetterState
     at: UTC
     by: Text = ""
     replayed_as: Count | None = None
 
 
-class Beat(Struct, kw_only=True, omit_defaults=True):
+class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     """The heartbeat of a process.
 
     Attributes:
@@ -260,7 +260,7 @@ class Beat(Struct, kw_only=True, omit_defaults=True):
     unknown: tuple[Text, ...] = ()
 
 
-ClusterFact = Literal[
+ClusterCondition = Literal[
     "node_down",  # a node of the cluster does not run
     "alarm",  # a node is short of memory or disk, and takes no messages
     "partition",  # a node does not see another
@@ -270,7 +270,7 @@ ClusterFact = Literal[
 
 
 class TierLoad(Struct, kw_only=True, omit_defaults=True):
-    """The present load of an executor. Totals are in `LaneTotals`."""
+    """The present load of an executor. Totals are in `QueueTotals`."""
 
     tier: Text
     cpu: Number
@@ -281,7 +281,7 @@ class TierLoad(Struct, kw_only=True, omit_defaults=True):
     waiting: Count = 0
 
 
-class Spread(Struct, kw_only=True, omit_defaults=True):
+class Histogram(Struct, kw_only=True, omit_defaults=True):
     """A histogram of durations.
 
     Attributes:
@@ -293,11 +293,11 @@ class Spread(Struct, kw_only=True, omit_defaults=True):
     sum_s: Number = 0.0
 
 
-class LaneTotals(Struct, kw_only=True, omit_defaults=True):
+class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     """The tasks of one tier and priority, counted since the process started.
 
     Attributes:
-        handed_back: tasks that went back to their queue, without an attempt being counted.
+        requeued: tasks that went back to their queue, without an attempt being counted.
         crashed: worker processes that crashed while they ran a task.
         wait: from ready to started.
         run: of the last attempt.
@@ -308,10 +308,10 @@ class LaneTotals(Struct, kw_only=True, omit_defaults=True):
     started: Count = 0
     ended: dict[TaskState, Count] = {}
     retried: Count = 0
-    handed_back: Count = 0
+    requeued: Count = field(default=0, name="handed_back")
     crashed: Count = 0
-    wait: Spread
-    run: Spread
+    wait: Histogram
+    run: Histogram
 
 
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
@@ -321,7 +321,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         id: the process id.
         incarnation: distinguishes it from a later process with the same id.
         seq: the number of the report.
-        store_away: whether the store is unavailable, so that results go to `results.pending`.
+        store_unavailable: whether the store is unavailable, so that results go to `results.pending`.
         stopped: whether this is its last report, because it was stopped in order.
         loop_blocks: how often its event loop was blocked for longer than `[heartbeat] loop_blocked_s`.
         runs_missed: due times of schedules that had no run because no worker could submit one in time.
@@ -336,7 +336,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     incarnation: Text
     seq: Count
     resident_mb: Count = 0
-    store_away: bool = False
+    store_unavailable: bool = field(default=False, name="store_away")
     stopped: bool = False
     restarts: Count = 0
     loop_blocks: Count = 0
@@ -344,11 +344,11 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     runs_skipped: Count = 0
     duplicates: Count = 0
     dead_letters: dict[Reason, Count] = {}
-    cluster: dict[ClusterFact, Count] = {}
+    cluster: dict[ClusterCondition, Count] = {}
     broker_exits: Count = 0
     queues: dict[Text, Count] = {}
     bounds_s: list[Number] = []
-    lanes: list[LaneTotals] = []
+    queue_totals: list[QueueTotals] = field(default=[], name="lanes")
 
 
 class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
@@ -414,7 +414,7 @@ class ClusterChange(Struct, kw_only=True, omit_defaults=True, frozen=True):
     """
 
     schema: str = _schema("cluster_change/1")
-    what: ClusterFact
+    what: ClusterCondition
     on: bool
     node: Text
     seen_by: Text

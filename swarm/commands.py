@@ -28,7 +28,7 @@ from swarm.env import (
     values_of,
     warnings,
 )
-from swarm.host import HostFacts, ask_hosts
+from swarm.host import HostInfo, ask_hosts
 from swarm.inside import broker_view, container_of, in_redis, redis_info
 from swarm.labels import apply_labels, choose, consequences, plan_labels
 from swarm.secrets import missing, prune
@@ -185,7 +185,7 @@ def doctor(
     needs = needs_of(read_stack(file, values))
     found = nodes(client)
     running = {name.removeprefix(f"{stack}_") for name in service_names(client, stack)}
-    answers: dict[str, HostFacts] | None = None
+    answers: dict[str, HostInfo] | None = None
     if hosts:
         image = f"{values.get('FOG_REGISTRY', '')}fogactors:{values.get('FOG_VERSION', 'latest')}"
         ports = sorted({port for need in needs for port in need.ports})

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from swarm.docker import SwarmNode
-from swarm.host import HostFacts
+from swarm.host import HostInfo
 from swarm.stack import Stack
 
 ENGINE: Final = (20, 10)
@@ -83,7 +83,7 @@ def _meets(constraint: str, node: SwarmNode) -> bool:
 def examine(
     nodes: Sequence[SwarmNode],
     needs: Sequence[Need],
-    hosts: Mapping[str, HostFacts] | None = None,
+    hosts: Mapping[str, HostInfo] | None = None,
     running: Collection[str] = (),
 ) -> list[Finding]:
     """Return all problems, errors first.
@@ -171,7 +171,7 @@ def _size(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding
             yield Finding("error", node.name, f"has {node.memory_mb} MiB of memory; {memory_mb} are needed")
 
 
-def _disks(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostFacts]) -> Iterator[Finding]:
+def _disks(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
     for node in nodes:
         facts = hosts.get(node.name)
         if facts is None:
@@ -182,7 +182,7 @@ def _disks(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostFacts]) -> Iterat
 
 
 def _ports(
-    nodes: Sequence[SwarmNode], needs: Sequence[Need], hosts: Mapping[str, HostFacts], running: Collection[str]
+    nodes: Sequence[SwarmNode], needs: Sequence[Need], hosts: Mapping[str, HostInfo], running: Collection[str]
 ) -> Iterator[Finding]:
     for need in needs:
         if need.service in running:
@@ -195,7 +195,7 @@ def _ports(
                     yield Finding("error" if need.pinned else "warning", node.name, text)
 
 
-def _patience(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostFacts]) -> Iterator[Finding]:
+def _patience(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
     late = [node.name for node in nodes if (facts := hosts.get(node.name)) and (facts.tcp_retries2 or 0) > RETRIES]
     if late:
         text = "keeps connections to a host that lost power for minutes, and finds it late when it is back; `sysctl -w "

@@ -23,7 +23,7 @@ _PROGRAM: Final = Path(__file__).with_name("host_facts.py")
 
 
 @dataclass(frozen=True, slots=True)
-class HostFacts:
+class HostInfo:
     """The answer of a host.
 
     Args:
@@ -39,7 +39,7 @@ class HostFacts:
 
 def ask_hosts(
     docker: Docker, image: str, hosts: Collection[str], ports: Iterable[int], timeout: float = _ASK_S
-) -> dict[str, HostFacts]:
+) -> dict[str, HostInfo]:
     """Return the answer of each host that gives one within `timeout` seconds. Raises `DockerFailed` when the job cannot
     be created."""
     name = f"fog-doctor-{secrets.token_hex(4)}"
@@ -61,7 +61,7 @@ def ask_hosts(
     deadline = time.monotonic() + timeout
     try:
         docker.run(*words, timeout=timeout)
-        found: dict[str, HostFacts] = {}
+        found: dict[str, HostInfo] = {}
         while time.monotonic() < deadline:
             with suppress(DockerFailed):  # there are no logs yet, or the host that has them is down
                 found = _answers(docker.run("service", "logs", "--raw", name))
@@ -74,12 +74,12 @@ def ask_hosts(
             docker.run("service", "rm", name)
 
 
-def _answers(text: str) -> dict[str, HostFacts]:
-    found: dict[str, HostFacts] = {}
+def _answers(text: str) -> dict[str, HostInfo]:
+    found: dict[str, HostInfo] = {}
     for line in text.splitlines():
         with suppress(ValueError, KeyError, TypeError):  # other programs may write to the log, too
             answer: dict[str, Any] = json.loads(line)
-            found[answer["host"]] = HostFacts(
+            found[answer["host"]] = HostInfo(
                 int(answer["disk_free_mb"]), tuple(answer["taken"]), answer.get("tcp_retries2")
             )
     return found

@@ -16,11 +16,11 @@ from fogactors.bus import Message
 from fogactors.messages import (
     Control,
     DeadLetter,
-    DeadLetterFate,
-    Event,
+    DeadLetterUpdate,
+    EventMessage,
     NodeMetrics,
     RpcRequest,
-    Task,
+    TaskMessage,
     TaskResult,
     schema_of,
 )
@@ -55,7 +55,7 @@ OTHERS = (None, [], {}, [[{}]], {"a": {"a": []}}, [0] * 500)
 VALUES = (*TIMES, *NUMBERS, *TEXTS, *OTHERS)
 
 FIELDS: dict[type[Struct], dict[str, Any]] = {
-    Task: {
+    TaskMessage: {
         "args": {},
         "priority": "normal",
         "max_attempts": 1,
@@ -69,8 +69,8 @@ FIELDS: dict[type[Struct], dict[str, Any]] = {
     TaskResult: {"name": "n", "state": "succeeded", "value": 1, "created": AT, "started": AT, "finished": AT},
     DeadLetter: {"reason": "failed", "body": "e30=", "error": {"type": "E"}, "origin": "tasks.normal"}
     | {"first": AT, "last": AT},
-    DeadLetterFate: {"state": "purged", "at": AT},
-    Event: {"event_type": "a.b.c", "timestamp": AT, "source": "s", "data": {}},
+    DeadLetterUpdate: {"state": "purged", "at": AT},
+    EventMessage: {"event_type": "a.b.c", "timestamp": AT, "source": "s", "data": {}},
     NodeMetrics: {"node": "n", "role": "up", "at": AT, "window_s": 1, "tiers": [{"tier": "light", "cpu": 1}]}
     | {"process": {"id": 1, "incarnation": "i", "seq": 1}},
     Control: {"command": "where", "at": AT, "task_id": "t", "reply_to": "reply.x"},
@@ -78,7 +78,7 @@ FIELDS: dict[type[Struct], dict[str, Any]] = {
 }
 """Valid values of what a message needs, without its id."""
 
-IDS = {TaskResult: "task_id", Event: "event_id", NodeMetrics: "node"}
+IDS = {TaskResult: "task_id", EventMessage: "event_id", NodeMetrics: "node"}
 
 
 def messages(kind: type[Struct], count: int, seed: int, **fields: Any) -> Iterator[Message]:

@@ -18,7 +18,7 @@ T = TypeVar("T")
 class Asks(Protocol):
     """A blocking object that can ask for tasks."""
 
-    def ask(self, function: Callable[[tasks.FollowsTasks], Awaitable[T]]) -> T: ...
+    def ask(self, function: Callable[[tasks.TaskClient], Awaitable[T]]) -> T: ...
 
 
 class Handle(str, Generic[R]):

@@ -14,7 +14,7 @@ from fogactors.cli.control import NodeOption, WaitOption, print_replies
 from fogactors.config.check import check as find
 from fogactors.config.check import unrunnable
 from fogactors.config.load import SECRET_KEYS, masked
-from fogactors.core import ChildSpec, Node, SupervisorSpec
+from fogactors.core import ActorNode, ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.observe.trees import tree_live, tree_spec
@@ -106,7 +106,7 @@ async def _live(node: str | None, role: str | None, wait: float, json: bool) -> 
             seen.add(body)
             console = make_console()
             console.print(printable(reply.node), style="bold")
-            console.print(tree_live(msgspec.json.decode(body, type=tuple[Node, ...])))
+            console.print(tree_live(msgspec.json.decode(body, type=tuple[ActorNode, ...])))
     return 0 if replies else 1
 
 

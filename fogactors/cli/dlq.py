@@ -33,10 +33,10 @@ from fogactors.cli.common import (
     task_arguments,
 )
 from fogactors.cli.common import run as run_main
-from fogactors.cli.dlq_output import JsonArray, LetterTable, as_json, print_letter
+from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, as_json, print_letter
 from fogactors.config.settings import Settings
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError
-from fogactors.messages import DeadLetter, LetterState, Reason, Task
+from fogactors.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
 from fogactors.runtime import boot
 from fogactors.runtime.boot import Stopping
@@ -281,7 +281,7 @@ def select(
         raise ConfigError(f"dlq {verb}: name letters by their ids, or by filters such as --reason, or --all: {what}")
     if ids and limit is not None:
         raise ConfigError(f"dlq {verb}: --limit is for filters and --all, not for ids")
-    states: tuple[LetterState, ...] = ("parked", "replayed") if state == "all" else (state,)
+    states: tuple[DeadLetterState, ...] = ("parked", "replayed") if state == "all" else (state,)
     return Selection(
         ids=tuple(ids or ()),
         reasons=frozenset(cast("list[Reason]", reasons or [])),
@@ -321,7 +321,7 @@ async def _warn_of_lag(operator: Operator) -> None:
 
 
 async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
-    printer, found = JsonArray() if json else LetterTable(store.clock.now()), 0
+    printer, found = JsonArray() if json else DeadLetterPrinter(store.clock.now()), 0
     async for letters in find(store, chosen):
         printer.add(letters)
         found += len(letters)
@@ -407,7 +407,7 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
 
 # -- edit
 
-Change = Callable[[Task], bytes]
+Change = Callable[[TaskMessage], bytes]
 """Makes the new arguments, a JSON object, of a task."""
 
 
@@ -471,7 +471,7 @@ async def _store(settings: Settings, entry: ParkedLetter, new: DeadLetter, repla
     return 0
 
 
-def merged(task: Task, values: dict[str, Any]) -> bytes:
+def merged(task: TaskMessage, values: dict[str, Any]) -> bytes:
     """Return the task's arguments with these values."""
     try:
         old = msgspec.json.decode(task.args, type=dict[str, msgspec.Raw])
@@ -480,7 +480,7 @@ def merged(task: Task, values: dict[str, Any]) -> bytes:
     return msgspec.json.encode({**old, **values})
 
 
-def in_editor(task: Task) -> bytes:
+def in_editor(task: TaskMessage) -> bytes:
     """Let the user edit the arguments. Raises `ConfigError` when there is no editor, `typer.Abort` when nothing has
     changed."""
     before = bytes(task.args)

@@ -27,7 +27,7 @@ MIN_ERROR: Final = 16
 HEADERS: Final = ("id", "state", "reason", "task", "queue", "attempts", "age", "error")
 
 
-class LetterTable:
+class DeadLetterPrinter:
     """A table that is printed batch by batch. The first batch sets the widths, so that a long list need not be held in
     memory. A terminal gets lines cut to its width, a pipe whole ones."""
 

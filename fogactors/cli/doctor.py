@@ -7,7 +7,7 @@ from typing import Final
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings
 from fogactors.cli.status import problem_lines
 from fogactors.observe.terminal import make_console
-from fogactors.ops.doctor import findings_of, read_setup
+from fogactors.ops.doctor import findings_of, read_installation
 
 EXIT_FOUND: Final = 1
 
@@ -17,7 +17,7 @@ async def doctor(json: Json = False) -> int:
     """Look for settings of broker, store and workers that lose messages or stop work some day.
 
     Exits 0 when there is none, 1 when something should be changed."""
-    setup = await read_setup(remote_settings())
+    setup = await read_installation(remote_settings())
     findings = findings_of(setup)
     if json:
         print_json({"ok": not findings, "problems": findings, "unchecked": setup.unchecked})

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
-from fogactors.messages import Beat
+from fogactors.messages import Heartbeat
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.runtime.reach import open_store
 from fogactors.store.clock import SKEW_TOLD_S, skew_text
@@ -31,7 +31,7 @@ async def nodes(json: Json = False) -> int:
     return 0 if beats else EXIT_NOBODY
 
 
-def print_beats(beats: list[Beat], now: datetime) -> None:
+def print_beats(beats: list[Heartbeat], now: datetime) -> None:
     """Print a table, and below it the nodes whose clock is wrong. `now` is the store's time."""
     make_console().print(beat_table(beats, now))
     wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
@@ -39,7 +39,7 @@ def print_beats(beats: list[Beat], now: datetime) -> None:
         print_line(f"{node}: {skew_text(skew_s)}; set it, e.g. by NTP")
 
 
-def beat_table(beats: Iterable[Beat], now: datetime) -> PlainTable:
+def beat_table(beats: Iterable[Heartbeat], now: datetime) -> PlainTable:
     """Return a table with a row for each process. `now` is the store's time.
 
     The column `lag` is the delay of the event loop; `cpu` and `memory` show what running tasks reserve of the tier.

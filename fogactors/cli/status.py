@@ -20,7 +20,7 @@ from fogactors.cli.queues import consumer_lines, queue_table
 from fogactors.observe.terminal import make_console
 from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.queues import unfolded
-from fogactors.ops.status import BrokerFacts, Facts, StoreFacts, read_facts
+from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
 from fogactors.text import printable
 
 EXIT_PROBLEM: Final = 1
@@ -37,13 +37,13 @@ async def status(
 
     Exits 0 when all is well, 1 when something needs a person."""
     settings = remote_settings()
-    facts = await read_facts(settings)
+    facts = await read_status(settings)
     if watch and not json and sys.stdout.isatty():
         with Live(view(facts), console=make_console(), screen=True, auto_refresh=False) as display:
             while True:
                 display.update(view(facts), refresh=True)
                 await anyio.sleep(WATCH_S)
-                facts = await read_facts(settings, facts)
+                facts = await read_status(settings, facts)
     while True:
         problems = problems_of(facts)
         if json:
@@ -53,10 +53,10 @@ async def status(
         if not watch:
             return EXIT_PROBLEM if problems else 0
         await anyio.sleep(WATCH_S)
-        facts = await read_facts(settings, facts)
+        facts = await read_status(settings, facts)
 
 
-def view(facts: Facts) -> RenderableType:
+def view(facts: SystemStatus) -> RenderableType:
     """Return the screen."""
     parts: list[RenderableType] = [*problem_lines(problems_of(facts)), Text()]
     parts += [_line(f"{what:<8} {text}") for what, text in _figures(facts)]
@@ -83,7 +83,7 @@ def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
         yield _line(f"  > {problem.todo}", "cyan")
 
 
-def _figures(facts: Facts) -> Iterator[tuple[str, str]]:
+def _figures(facts: SystemStatus) -> Iterator[tuple[str, str]]:
     yield "broker", _broker(facts.broker)
     if len(facts.broker.nodes) > 1:
         yield "cluster", _list(f"{node.name} {'up' if node.running else 'DOWN'}" for node in facts.broker.nodes)
@@ -97,7 +97,7 @@ def _figures(facts: Facts) -> Iterator[tuple[str, str]]:
         yield "workers", "no process has a heartbeat"
 
 
-def _broker(broker: BrokerFacts) -> str:
+def _broker(broker: BrokerStatus) -> str:
     if broker.error:
         return f"{broker.place}: no answer"
     alarms = [f"{node.name} is short of {alarm}" for node in broker.nodes for alarm in node.alarms]
@@ -105,7 +105,7 @@ def _broker(broker: BrokerFacts) -> str:
     return _list((f"{broker.kind} at {broker.place}", state))
 
 
-def _store(store: StoreFacts) -> str:
+def _store(store: StoreStatus) -> str:
     if store.error:
         return f"{store.place}: no answer"
     memory = "" if store.used_mb is None else f"{store.used_mb:g} MiB"

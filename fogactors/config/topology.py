@@ -30,9 +30,9 @@ from fogactors.wire.topology import (
     Binding,
     Exchange,
     ExchangeType,
-    Family,
     Policy,
     Queue,
+    QueueFamily,
     QueueType,
     Topology,
     fog_topology,
@@ -112,7 +112,7 @@ def topology_of(settings: Settings, *, tasks_max_length: int = WORK_MAX_LENGTH) 
         exchanges=tuple(Exchange(each.name, each.type) for each in settings.exchanges),
         queues=tuple(queue for part in queues for queue in part.queues),
         bindings=tuple(binding for part in queues for binding in part.bindings),
-        families=tuple(Family(each.name, _policy(each)) for each in settings.policies),
+        families=tuple(QueueFamily(each.name, _policy(each)) for each in settings.policies),
     )
     return _system(settings, tasks_max_length) + declared
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, Literal
 
 from fogactors.calls import brief, error_info
-from fogactors.messages import ErrorInfo, RpcRequest, Task
+from fogactors.messages import ErrorInfo, RpcRequest, TaskMessage
 from fogactors.tasks.tracing import NO_SPAN, Span, Traceable, Tracer, install, parse
 
 try:
@@ -114,7 +114,9 @@ def _describe(
     if isinstance(message, RpcRequest):
         kind = trace.SpanKind.CLIENT if operation == "send" else trace.SpanKind.SERVER
         return message.service, kind, {"rpc.system.name": "fogactors", "rpc.method": message.service}
-    name, id_ = (message.name, message.id) if isinstance(message, Task) else (message.event_type, message.event_id)
+    name, id_ = (
+        (message.name, message.id) if isinstance(message, TaskMessage) else (message.event_type, message.event_id)
+    )
     attributes: dict[str, str | int] = {
         "messaging.system": "fogactors",
         "messaging.operation.name": operation,

@@ -1,6 +1,6 @@
 """Actors, mailboxes and supervisors. Depends only on anyio and the standard library."""
 
-from fogactors.core.actor import Actor, Context, Stop, StopRequested
+from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested
 from fogactors.core.events import (
     ActorEvent,
     ActorExited,
@@ -39,7 +39,7 @@ from fogactors.core.supervisor import (
     Supervisor,
     WhichChildren,
 )
-from fogactors.core.system import ActorSystem, Node
+from fogactors.core.system import ActorNode, ActorSystem
 from fogactors.core.timers import Timer
 
 __all__ = [
@@ -47,7 +47,7 @@ __all__ = [
     "Actor",
     "ActorSystem",
     "Ask",
-    "Context",
+    "ActorContext",
     "Ref",
     "Stop",
     "StopRequested",
@@ -67,7 +67,7 @@ __all__ = [
     # supervisors
     "ChildInfo",
     "DeleteChild",
-    "Node",
+    "ActorNode",
     "RemoveChild",
     "RestartChild",
     "StartChild",

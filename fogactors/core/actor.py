@@ -38,7 +38,7 @@ class StopRequested(Exception):
     """Raised inside an actor's `run` after a stop request. Do not catch it; the actor exits as `stopped`."""
 
 
-class Context(Generic[M]):
+class ActorContext(Generic[M]):
     """An incarnation's access to its own ref, its siblings, the clock, timers and events.
 
     `is_restart` is true when a supervisor restarted the actor, or a supervisor above it: nobody waits for this start.
@@ -151,7 +151,7 @@ class Actor(Generic[M]):
     `ctx.wait_stop()`; it is cancelled when its `shutdown_s` are over.
     """
 
-    ctx: Context[M]
+    ctx: ActorContext[M]
 
     async def on_start(self) -> None:
         """Prepare the actor before its first message, within `start_s`. The next sibling starts after it returns."""

@@ -46,7 +46,7 @@ class ActorStarted(ActorEvent):
     """An incarnation is up. The first is number 1."""
 
     incarnation: int
-    took_s: float
+    duration_s: float
 
     level = "debug"
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 
-from fogactors.core.actor import Actor, Context, Stop, StopRequested
+from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested
 from fogactors.core.events import ActorExited, ActorStarted, Exit, MailboxOverflow
 from fogactors.core.failure import failure_of
 from fogactors.core.mailbox import Mailbox
@@ -54,7 +54,7 @@ class Incarnation:
         self.exit: Exit | None = None
         self.actor: Actor[Any] | None = None
         mailbox = Mailbox(ref.path, spec.mailbox, spec.overflow, system.new_waiter, self._overflowed)
-        self.context: Context[Any] = Context(ref, mailbox, number, system, is_restart=is_restart)
+        self.context: ActorContext[Any] = ActorContext(ref, mailbox, number, system, is_restart=is_restart)
 
     async def run(self, on_exit: Callable[[Incarnation], None]) -> None:
         """Run the actor, then call `on_exit`.
@@ -67,7 +67,7 @@ class Incarnation:
             self.scope.shield = True  # not earlier, or a start could not be cancelled
             self.is_up = True
             self.ref.bind(self, self.context.mailbox)
-            self._emit(ActorStarted, incarnation=self.number, took_s=self.system.clock() - began)
+            self._emit(ActorStarted, incarnation=self.number, duration_s=self.system.clock() - began)
             self.start_ended.set()
 
         outcome = Exit("killed")

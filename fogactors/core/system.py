@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class ActorNode:
     """One actor in a snapshot of the live tree. `queued`: unread messages in its mailbox."""
 
     id: str
@@ -35,7 +35,7 @@ class Node:
     state: str
     restarts: int
     queued: int
-    children: tuple[Node, ...] = ()
+    children: tuple[ActorNode, ...] = ()
 
 
 class ActorSystem:
@@ -161,19 +161,19 @@ class ActorSystem:
             ref = self._refs[path] = Ref(path, self.timers, self.new_waiter)
         return ref
 
-    def tree(self) -> tuple[Node, ...]:
+    def tree(self) -> tuple[ActorNode, ...]:
         """Return a snapshot of the live tree: its roots, with all actors below them."""
-        roots: list[Node] = []
+        roots: list[ActorNode] = []
         for root in self._roots:
             state = "running" if root.is_up and not root.done.is_set() else "starting"
             roots.append(self._node(ChildInfo(root.spec.id, root.spec.kind, state, 0, root.ref)))
         return tuple(roots)
 
-    def _node(self, info: ChildInfo) -> Node:
+    def _node(self, info: ChildInfo) -> ActorNode:
         path = info.ref.path
         supervisor = self.supervisors.get(path)
         children = () if supervisor is None else tuple(self._node(child) for child in supervisor.which_children())
-        return Node(info.id, path, info.kind, info.state, info.restarts, info.ref.queued, children)
+        return ActorNode(info.id, path, info.kind, info.state, info.restarts, info.ref.queued, children)
 
     async def _run_timers(self) -> None:
         with self._timers_scope:  # shielded, because asks must still time out while a cancelled tree stops

@@ -28,10 +28,10 @@ from fogactors.calls import BAD_VALUE, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, TopologyMismatch, WireError
-from fogactors.messages import Event as WireEvent
+from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.subscriber import EventHandler, EventStats, Plan, Seen, child
+from fogactors.messaging.subscriber import EventHandler, EventStats, Seen, SubscriptionSpec, child
 from fogactors.store.connect import close_store, make_store
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
@@ -209,7 +209,7 @@ class EventBus(Connected, EventBusOptions):
         """
         check_event_type(event_type)
         id_ = event_id or secrets.token_hex(16)
-        wire = WireEvent(
+        wire = EventMessage(
             event_id=id_,
             event_type=event_type,
             timestamp=datetime.now(UTC),
@@ -271,7 +271,7 @@ class EventBus(Connected, EventBusOptions):
         name = queue or (group_queue(group, pattern) if group is not None else "")
         is_ours = queue is None and group is not None
         binding = Binding(self.exchange, pattern, name)
-        plan = Plan(
+        plan = SubscriptionSpec(
             queue=name,
             handler=EventHandler(handler, data_type, timeout, concurrency),
             retry=retry,

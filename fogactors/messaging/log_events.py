@@ -28,7 +28,7 @@ class QueueEvent(Struct, frozen=True, kw_only=True):
     logger = "fogactors.events"
 
 
-class EventFact(QueueEvent, frozen=True, kw_only=True):
+class DeliveryEvent(QueueEvent, frozen=True, kw_only=True):
     """A log event of one event."""
 
     event_id: str
@@ -37,7 +37,7 @@ class EventFact(QueueEvent, frozen=True, kw_only=True):
     traceparent: str | None = None
 
 
-class EventRetried(EventFact, frozen=True, kw_only=True):
+class EventRetried(DeliveryEvent, frozen=True, kw_only=True):
     """The handler failed, and is called again in `delay_s`. Only the first attempt has a `traceback`: the next mostly
     repeat it."""
 
@@ -53,23 +53,23 @@ class EventRetried(EventFact, frozen=True, kw_only=True):
         return f"{what}: attempt {self.attempt}: {self.error}; again in {self.delay_s:g} s"
 
 
-class EventUnknown(EventFact, frozen=True, kw_only=True):
-    """The event's data does not match this handler, so it waits up to `for_s` seconds for another one in the group.
+class EventUnknown(DeliveryEvent, frozen=True, kw_only=True):
+    """The event's data does not match this handler, so it waits up to `timeout_s` seconds for another one in the group.
 
     Emitted at most once a minute for each subscription.
     """
 
     mismatch: str
-    for_s: float
+    timeout_s: float
 
     level = "warning"
 
     def __str__(self) -> str:
-        offered = f"{self.event_id} is offered to other workers of {self.queue} for up to {self.for_s:g} s"
+        offered = f"{self.event_id} is offered to other workers of {self.queue} for up to {self.timeout_s:g} s"
         return f"{self.mismatch}; {offered}"
 
 
-class EventDeadLettered(EventFact, frozen=True, kw_only=True):
+class EventDeadLettered(DeliveryEvent, frozen=True, kw_only=True):
     """The event was given up. `kept`: it is a dead letter; without a group it is dropped, because nobody could get it
     back."""
 

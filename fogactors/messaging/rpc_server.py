@@ -140,7 +140,7 @@ class RPCServer(Connected, RPCServerOptions):
         if not 0 <= self.drain_s < math.inf:
             raise ConfigError(f"{self.service}: drain_s must be 0 or more and finite, not {self.drain_s}")
         self._threads = Threads(self.concurrency)
-        self._handler: Handler | None = None
+        self._handler: RequestHandler | None = None
 
     def __repr__(self) -> str:
         return f"<RPCServer of {self.service}>"
@@ -163,7 +163,7 @@ class RPCServer(Connected, RPCServerOptions):
         """
         if self._handler is not None:
             raise ConfigError(f"{self.service} has a handler, {self._handler.name}; a service has one")
-        self._handler = Handler(fn, by_name=by_name)
+        self._handler = RequestHandler(fn, by_name=by_name)
         return fn
 
     handler = register_handler
@@ -218,7 +218,7 @@ class RPCServer(Connected, RPCServerOptions):
         return f"rpc-server-{self.service}"
 
 
-class Handler:
+class RequestHandler:
     """The function behind a service.
 
     One parameter takes the whole request, decoded as its annotation says: `def area(shape: Rectangle) -> float`.
@@ -275,7 +275,9 @@ class _Received(Struct, frozen=True):
 class _Serving(ConcurrentConsumer):
     """Takes requests, carries them out, and answers."""
 
-    def __init__(self, session: Session, server: RPCServer, handler: Handler, threads: Threads, prefetch: int) -> None:
+    def __init__(
+        self, session: Session, server: RPCServer, handler: RequestHandler, threads: Threads, prefetch: int
+    ) -> None:
         super().__init__(session.bus, server.drain_s)
         self._session = session
         self._server = server

@@ -28,7 +28,7 @@ from fogactors.errors import (
     StoreUnavailable,
     TopologyMismatch,
 )
-from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.store_server import STORE, LetterRecord, StoreAnswer, StoreCall, notice_key
 from fogactors.store.clock import clock_of
@@ -241,8 +241,8 @@ class ServedStore:
     async def members(self, group: str) -> frozenset[str]:
         return await self.call("members", frozenset[str], group=group)
 
-    async def beats(self) -> list[Beat]:
-        return await self.call("beats", list[Beat])
+    async def beats(self) -> list[Heartbeat]:
+        return await self.call("beats", list[Heartbeat])
 
     def beat_writer(self) -> BeatWriter:
         return _BeatWriter(ServedStore(self._url, name=f"{self._name} beats"))
@@ -285,13 +285,13 @@ class _BeatWriter:
     def read_clock(self) -> None:
         self._call("check_writable")
 
-    def write(self, beat: Beat, ttl_s: float) -> None:
+    def write(self, beat: Heartbeat, ttl_s: float) -> None:
         self._call("write_beat", beat=beat, ttl_s=ttl_s)
 
     def broker_beat(self, node: str, ttl_s: float) -> None:
         self._call("broker_beat", node=node, ttl_s=ttl_s)
 
-    def withdraw(self, beat: Beat) -> None:
+    def withdraw(self, beat: Heartbeat) -> None:
         self._call("withdraw_beat", beat=beat)
 
     def close(self) -> None:
@@ -332,7 +332,9 @@ class _Part:
 class _Letters(_Part):
     """Implements `LetterIndex`. These two methods do not fit into one call with their own types."""
 
-    async def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterFate], upto: int) -> int | None:
+    async def apply(
+        self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int
+    ) -> int | None:
         wrapped = [
             LetterRecord(each) if isinstance(each, ParkedLetter) else LetterRecord(fate=each) for each in records
         ]

@@ -12,7 +12,7 @@ from msgspec import Raw, Struct
 from fogactors.bus.base import Message
 from fogactors.calls import Arguments, Function, to_json
 from fogactors.errors import StoreError
-from fogactors.messages import Beat, DeadLetterFate
+from fogactors.messages import DeadLetterUpdate, Heartbeat
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.store.dlq import ParkedLetter
@@ -67,7 +67,7 @@ class LetterRecord(Struct, frozen=True, omit_defaults=True):
     """A record of the stream of dead letters, which is one of two."""
 
     letter: ParkedLetter | None = None
-    fate: DeadLetterFate | None = None
+    fate: DeadLetterUpdate | None = None
 
 
 class StoreAnswer(Struct, frozen=True, omit_defaults=True):
@@ -94,13 +94,13 @@ async def serving_store(session: Session, keyspace: Keyspace) -> AsyncGenerator[
         methods |= {f"{part}.{name}": getattr(getattr(store, part), name) for name in names}
     writer = store.beat_writer()
 
-    async def write_beat(beat: Beat, ttl_s: float) -> None:
+    async def write_beat(beat: Heartbeat, ttl_s: float) -> None:
         writer.write(beat, ttl_s)
 
     async def broker_beat(node: str, ttl_s: float) -> None:
         writer.broker_beat(node, ttl_s)
 
-    async def withdraw_beat(beat: Beat) -> None:
+    async def withdraw_beat(beat: Heartbeat) -> None:
         writer.withdraw(beat)
 
     async def apply_letters(after: int | None, records: list[LetterRecord], upto: int) -> int | None:

@@ -34,15 +34,14 @@ from fogactors.bus.consuming import CLOSE_S
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.core import ChildSpec
 from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
-from fogactors.messages import DeadLetter, ErrorInfo, Reason
-from fogactors.messages import Event as WireEvent
+from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
 from fogactors.messaging.threads import Place, Threads
 from fogactors.store.types import Store
-from fogactors.tasks.deadletter import publish_letter, unhandled, unreadable
-from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, step_for, told_traceback
+from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
+from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
 from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import handling, join
 from fogactors.tasks.unknown import next_delay_s, unmatched
@@ -91,7 +90,7 @@ class EventHandler:
         self._data = function.data_decoder(Event, data_type)
         self._data.ready()
 
-    def decode(self, wire: WireEvent) -> Event[Any]:
+    def decode(self, wire: EventMessage) -> Event[Any]:
         """Return the event as the function takes it. Raises `WireError` when its data is of another type."""
         try:
             data = self._data.decode(wire.data)
@@ -118,8 +117,8 @@ class EventHandler:
 
     def late(self, place: Place | None) -> TimeLimitExceeded:
         """Return the error of a run that took too long."""
-        runs_on = "" if place is None else "; it is a thread and cannot be stopped, so it may still run"
-        return TimeLimitExceeded(f"{self.name} ran longer than {self.timeout:g} s{runs_on}")
+        still_running = "" if place is None else "; it is a thread and cannot be stopped, so it may still run"
+        return TimeLimitExceeded(f"{self.name} ran longer than {self.timeout:g} s{still_running}")
 
 
 class Seen:
@@ -235,7 +234,7 @@ class EventStats:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class SubscriptionSpec:
     """A subscription. It outlives its actor, which ends with the connection.
 
     Attributes:
@@ -268,7 +267,7 @@ class _Look:
 class Subscriber(ConcurrentConsumer):
     """Reads the queue of a subscription for as long as the connection lives."""
 
-    def __init__(self, bus: Bus, plan: Plan) -> None:
+    def __init__(self, bus: Bus, plan: SubscriptionSpec) -> None:
         super().__init__(bus, plan.drain_s)
         self._plan = plan
         self._queue = plan.queue
@@ -333,9 +332,9 @@ class Subscriber(ConcurrentConsumer):
         if not self._plan.queue:
             await delivery.ack()  # no other process could have it, and while it waits here it must keep no place
         try:
-            wire = decode(delivery.body, WireEvent, delivery.content_type)
+            wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
-            return await self._refuse(delivery, unreadable(delivery, WireEvent, _now(), self._plan.source))
+            return await self._refuse(delivery, unreadable(delivery, EventMessage, _now(), self._plan.source))
         try:
             await self._handle_once(delivery, wire, begin_by, crashes)
         except BusError:
@@ -344,7 +343,7 @@ class Subscriber(ConcurrentConsumer):
             await self._refuse(delivery, unhandled(delivery, error, _now(), self._plan.source))
         return None
 
-    async def _handle_once(self, delivery: Delivery, wire: WireEvent, begin_by: float, crashes: int) -> None:
+    async def _handle_once(self, delivery: Delivery, wire: EventMessage, begin_by: float, crashes: int) -> None:
         if crashes >= CRASH_LIMIT and not self._has_given_up:
             # Only the first: the others may just have been beside it, and are run alone.
             self._has_given_up = True
@@ -367,7 +366,7 @@ class Subscriber(ConcurrentConsumer):
         """Return when a run must begin at the latest, so that the broker does not take the event back during it."""
         return anyio.current_time() + longest_s() - self._plan.handler.timeout
 
-    async def _try(self, delivery: Delivery, wire: WireEvent, begin_by: float) -> None:
+    async def _try(self, delivery: Delivery, wire: EventMessage, begin_by: float) -> None:
         handler = self._plan.handler
         try:
             event = handler.decode(wire)
@@ -404,7 +403,7 @@ class Subscriber(ConcurrentConsumer):
         if self._plan.queue:  # otherwise it was acked when it came
             await delivery.ack()
 
-    async def _failed(self, delivery: Delivery, wire: WireEvent, error: BaseException) -> None:
+    async def _failed(self, delivery: Delivery, wire: EventMessage, error: BaseException) -> None:
         policy, asked_s = self._plan.retry, error.delay if isinstance(error, Retry) else None
         rng = self.ctx.system.rng
         wait_s = next_delay(policy, wire.attempt, rng, retryable=policy.retries(error), asked_s=asked_s)
@@ -418,20 +417,20 @@ class Subscriber(ConcurrentConsumer):
             self.tasks.start_soon(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
         return self._retried(wire, error, wait_s)
 
-    async def _offer_to_others(self, delivery: Delivery, wire: WireEvent, mismatch: str) -> None:
+    async def _offer_to_others(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
         """Delay an event that another version of the handler may accept, without counting an attempt."""
-        for_s = self._plan.unknown_for_s
-        if not self._plan.queue or wire.unknown_s >= for_s or not is_json(wire.data):
+        timeout_s = self._plan.unknown_for_s
+        if not self._plan.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
             return await self._give_up(delivery, wire, "bad_arguments", error_info(error))
         if (now := self.ctx.now()) >= self._next_mismatch_report:
             self._next_mismatch_report = now + MISMATCH_REPORT_S
             about = self._about(wire.event_id, wire.event_type, wire)
-            self.ctx.emit(EventUnknown(**about, mismatch=mismatch, for_s=for_s))
-        step = step_for(min(for_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
+            self.ctx.emit(EventUnknown(**about, mismatch=mismatch, timeout_s=timeout_s))
+        step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
-    async def _put_off(self, delivery: Delivery, wire: WireEvent) -> None:
+    async def _put_off(self, delivery: Delivery, wire: EventMessage) -> None:
         """Return an event to the group without an attempt: threads that exceeded their time keep all places here, but
         another process may have one."""
         error = TimeLimitExceeded(f"no thread was free for it: calls of {self._plan.handler.name} do not end")
@@ -440,7 +439,7 @@ class Subscriber(ConcurrentConsumer):
         await self._retry_later(delivery, wire, RETRY_STEPS_S[0], wire.attempt)
         return self._retried(wire, error, RETRY_STEPS_S[0])
 
-    def _retried(self, wire: WireEvent, error: BaseException, wait_s: float) -> None:
+    def _retried(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
         self._plan.stats.retried += 1
         info = error_info(error)
         self.ctx.emit(
@@ -449,12 +448,12 @@ class Subscriber(ConcurrentConsumer):
                 attempt=wire.attempt,
                 error=brief(info),
                 delay_s=wait_s,
-                traceback=told_traceback(info, wire.attempt),
+                traceback=retry_traceback(info, wire.attempt),
             )
         )
 
     async def _retry_later(
-        self, delivery: Delivery, wire: WireEvent, step: int, attempt: int, unknown_s: float = 0
+        self, delivery: Delivery, wire: EventMessage, step: int, attempt: int, unknown_s: float = 0
     ) -> None:
         body = amend(delivery.body, {"attempt": attempt, "unknown_s": unknown_s}, delivery.content_type)
         message = Message(
@@ -467,12 +466,12 @@ class Subscriber(ConcurrentConsumer):
         stats.retries_until = max(stats.retries_until, anyio.current_time() + step)
         await delivery.ack()
 
-    async def _retry_here(self, delivery: Delivery, wire: WireEvent, wait_s: float) -> None:
+    async def _retry_here(self, delivery: Delivery, wire: EventMessage, wait_s: float) -> None:
         await anyio.sleep(wait_s)
         if not self.is_stopping:
             self.start_job(self._retry_now, delivery, wire)
 
-    async def _retry_now(self, delivery: Delivery, wire: WireEvent) -> None:
+    async def _retry_now(self, delivery: Delivery, wire: EventMessage) -> None:
         begin_by = self._begin_by()
         async with self._slots:
             await self._try(delivery, wire, begin_by)
@@ -482,7 +481,7 @@ class Subscriber(ConcurrentConsumer):
         letter.id = f"{letter.id}@{self._queue}"
         await self._end(delivery, letter, delivery.message_id, "")
 
-    async def _give_up(self, delivery: Delivery, wire: WireEvent, reason: Reason, error: ErrorInfo) -> None:
+    async def _give_up(self, delivery: Delivery, wire: EventMessage, reason: Reason, error: ErrorInfo) -> None:
         letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # each group has a letter of its own
             reason=reason,
@@ -504,7 +503,7 @@ class Subscriber(ConcurrentConsumer):
     async def _end(self, delivery: Delivery, letter: DeadLetter, event_id: str, event_type: str) -> None:
         kept = bool(self._plan.queue)
         if kept:
-            await self._publish(partial(publish_letter, self.bus, DLX, letter))
+            await self._publish(partial(publish_dead_letter, self.bus, DLX, letter))
             self._plan.stats.dead_lettered += 1
         else:
             self._plan.stats.abandoned += 1
@@ -534,7 +533,7 @@ class Subscriber(ConcurrentConsumer):
             await anyio.sleep(wait_s)
             wait_s = min(2 * wait_s, REFUSED_S)
 
-    def _about(self, event_id: str, event_type: str, message: WireEvent | DeadLetter) -> dict[str, Any]:
+    def _about(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {
             "at": _now(),
             "queue": self._queue,
@@ -549,7 +548,7 @@ def _now() -> datetime:
     return datetime.now(UTC)
 
 
-def child(id: str, bus: Bus, plan: Plan) -> ChildSpec:  # noqa: A002
+def child(id: str, bus: Bus, plan: SubscriptionSpec) -> ChildSpec:  # noqa: A002
     return ChildSpec(
         id=id,
         factory=lambda: Subscriber(bus, plan),

@@ -43,7 +43,7 @@ from fogactors.errors import (
     UnknownTask,
     WireError,
 )
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.messaging import compat, work
 from fogactors.messaging.session import Connected, Session
 from fogactors.store.connect import NO_STORE, Storeless, close_store, make_store
@@ -53,7 +53,7 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.context import Reporting, keep, step_decoder
+from fogactors.tasks.context import ProgressReporter, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
@@ -82,7 +82,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
 
 
 @dataclass(eq=False, repr=False)
-class QueueTask(compat.Task, Reporting, Generic[T]):
+class QueueTask(compat.Task, ProgressReporter, Generic[T]):
     """A task as its handler sees it.
 
     Attributes:
@@ -106,7 +106,7 @@ class QueueTask(compat.Task, Reporting, Generic[T]):
     __hash__ = object.__hash__  # pyright: ignore[reportAssignmentType]
 
     def __post_init__(self) -> None:
-        Reporting.__init__(self)
+        ProgressReporter.__init__(self)
 
     def __repr__(self) -> str:
         return f"<QueueTask {self.task_type} {self.task_id}>"
@@ -412,7 +412,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             node=self.source,
             tier=self.name,
             look_ahead=prefetch - concurrency,
-            follows_pace=False,
+            adaptive_prefetch=False,
             drain_s=drain_s,
             unknown_for_s=self.unknown_for_s or 0.0,
             time_limit_s=min(HANDLER_S, longest_s(self.consumer_timeout_s)),
@@ -537,7 +537,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
             text = f"task {self.name}: its data does not fit {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error
 
-    def bind(self, task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
         (data,), _ = self.decode_args(task.args)
         given = QueueTask(
             task.name,

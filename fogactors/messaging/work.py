@@ -7,13 +7,13 @@ from typing import Final
 
 from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
-from fogactors.messages import PRIORITIES, Command, Control, Priority, Task
+from fogactors.messages import PRIORITIES, Command, Control, Priority, TaskMessage
 from fogactors.store.types import Store
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import KILL_S, TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.requests import Cancel, Inspect, Refresh, TaskWhere, Where
+from fogactors.tasks.requests import Cancel, GetStatus, HeldTaskStatus, Inspect, Refresh
 from fogactors.tasks.routes import Route
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tier, Tiers
@@ -43,7 +43,7 @@ class WorkRoutes:
     def retry_routing_key(self, queue: str) -> str:
         return work_delay_queue(queue)
 
-    def level(self, task: Task) -> int | None:
+    def level(self, task: TaskMessage) -> int | None:
         return task.level if self.levels else None
 
 
@@ -72,10 +72,10 @@ def executor(
 def listener(bus: Bus, node: str, role: str, worker: Ref[object]) -> ChildSpec:
     """Return the actor that receives questions about tasks and cancellations, and asks the worker."""
 
-    async def where(_: ControlActor, command: Control) -> TaskWhere | None:
-        return await worker.ask(Where(command.task_id or ""))
+    async def where(_: ControlActor, command: Control) -> HeldTaskStatus | None:
+        return await worker.ask(GetStatus(command.task_id or ""))
 
-    async def cancel(_: ControlActor, command: Control) -> TaskWhere | None:
+    async def cancel(_: ControlActor, command: Control) -> HeldTaskStatus | None:
         return await worker.ask(Cancel(command.task_id or ""))
 
     async def refresh(_: ControlActor) -> None:

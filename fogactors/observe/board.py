@@ -24,8 +24,8 @@ from fogactors.roles.metrics.totals import Totals
 from fogactors.tasks.events import (
     ResultUnrecorded,
     TaskDeadLettered,
-    TaskEnded,
-    TaskRefused,
+    TaskFinished,
+    TaskRejected,
     ThreadAbandoned,
     WorkerCrashed,
 )
@@ -70,7 +70,7 @@ class Board(Totals):
     def ended(self) -> Counter[TaskState]:
         """The number of tasks that have ended, by state."""
         ended: Counter[TaskState] = Counter()
-        for lane in self.lanes.values():
+        for lane in self.queue_totals.values():
             ended.update(lane.ended)
         # Where no executor had the task when it ended, only its dead letter tells of it.
         return ended | Counter[TaskState]({"worker_lost": self.given_up["worker_lost"]})
@@ -80,7 +80,7 @@ class Board(Totals):
         super().count(event)
         if isinstance(event, TaskDeadLettered):
             self.given_up[event.reason] += 1
-        if isinstance(event, (TaskEnded, TaskRefused)):
+        if isinstance(event, (TaskFinished, TaskRejected)):
             self.rate.add(event.at.timestamp())
         elif isinstance(event, MailboxOverflow):
             self.overflows[event.path] = event.total

@@ -144,12 +144,12 @@ def _queues(snapshot: Snapshot) -> RenderableType:
 
 def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
     states = ", ".join(f"{n:,} {state}" for state, n in board.ended.most_common()) or "none yet"
-    lanes, troubles = board.lanes.values(), board.troubles
+    queue_totals, troubles = board.queue_totals.values(), board.troubles
     others = {
-        "retried": sum(lane.retried for lane in lanes),
-        "handed back": sum(lane.handed_back for lane in lanes),
+        "retried": sum(lane.retried for lane in queue_totals),
+        "handed back": sum(lane.requeued for lane in queue_totals),
         "dead letters": board.given_up.total(),
-        "worker crashes": sum(lane.crashed for lane in lanes),
+        "worker crashes": sum(lane.crashed for lane in queue_totals),
         "abandoned threads": troubles[ThreadAbandoned],
         "actor failures": troubles[ActorExited] + troubles[RestartFailed],
         "actor restarts": board.restarts,
@@ -159,12 +159,12 @@ def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
     }
     rate = board.rate.per_s(snapshot.at.timestamp())
     lines = [
-        Text(f"{sum(lane.started for lane in lanes):,} started, {rate:.0f} tasks/s"),
+        Text(f"{sum(lane.started for lane in queue_totals):,} started, {rate:.0f} tasks/s"),
         Text(f"ended: {states}"),
         Text(", ".join(f"{n:,} {what}" for what, n in others.items() if n), style="yellow"),
     ]
-    if board.store_away:
-        lines.append(Text(f"results cannot be recorded by {', '.join(sorted(board.store_away))}", style="red"))
+    if board.store_unavailable:
+        lines.append(Text(f"results cannot be recorded by {', '.join(sorted(board.store_unavailable))}", style="red"))
     return [line for line in lines if line.plain]
 
 

@@ -14,15 +14,15 @@ from prometheus_client.registry import Collector
 
 from fogactors.errors import ConfigError
 from fogactors.messages import (
-    ClusterFact,
+    ClusterCondition,
+    Histogram,
     NodeMetrics,
     Reason,
-    Spread,
     TaskState,
     TierLoad,
 )
 from fogactors.observe.http import Handler, HttpServer
-from fogactors.roles.metrics.reports import Reports, Seen
+from fogactors.roles.metrics.reports import ReceivedReport, Reports
 
 SENTINEL: Final = "node-sentinel"
 MIB: Final = 1 << 20
@@ -72,7 +72,7 @@ class ReportsCollector(Collector):
         yield from (age, taken)
 
 
-def _nodes(alive: list[Seen]) -> Iterator[Metric]:
+def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     # Several processes of a node report its load and the same queues: the last report is right.
     in_time = sorted(alive, key=lambda seen: seen.at)
     nodes = {seen.report.node: seen.report for seen in in_time}
@@ -88,7 +88,7 @@ def _nodes(alive: list[Seen]) -> Iterator[Metric]:
     yield depth
 
 
-def _processes(alive: list[Seen]) -> Iterator[Metric]:
+def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     resident = GaugeMetricFamily("fogactors_process_resident_bytes", "Memory of the process", labels=PROCESS)
     away = GaugeMetricFamily("fogactors_store_away", "1: Redis is unavailable to the process", labels=PROCESS)
     stopped = GaugeMetricFamily("fogactors_process_stopped", "1: it was stopped in order", labels=PROCESS)
@@ -101,11 +101,11 @@ def _processes(alive: list[Seen]) -> Iterator[Metric]:
     exits = CounterMetricFamily("fogactors_broker_exits", "Servers that ended by themselves", labels=PROCESS)
     for seen in alive:
         if seen.report.role == SENTINEL:
-            for fact in get_args(ClusterFact):
+            for fact in get_args(ClusterCondition):
                 facts.add_metric((*seen.labels, fact), seen.process.cluster.get(fact, 0))
             exits.add_metric(seen.labels, seen.process.broker_exits)
         resident.add_metric(seen.labels, seen.process.resident_mb * MIB)
-        away.add_metric(seen.labels, seen.process.store_away)
+        away.add_metric(seen.labels, seen.process.store_unavailable)
         stopped.add_metric(seen.labels, seen.process.stopped)
         blocks.add_metric(seen.labels, seen.process.loop_blocks)
         restarts.add_metric(seen.labels, seen.process.restarts)
@@ -117,7 +117,7 @@ def _processes(alive: list[Seen]) -> Iterator[Metric]:
     yield from (resident, away, stopped, blocks, restarts, duplicates, letters, dropped, facts, exits)
 
 
-def _tiers(alive: list[Seen]) -> Iterator[Metric]:
+def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
     for name, about, value in _OF_A_TIER:
         family = GaugeMetricFamily(f"fogactors_tier_{name}", about, labels=TIER)
         for seen in alive:
@@ -126,32 +126,32 @@ def _tiers(alive: list[Seen]) -> Iterator[Metric]:
         yield family
 
 
-def _lanes(alive: list[Seen]) -> Iterator[Metric]:
+def _lanes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     def counter(name: str, about: str, *more: str) -> CounterMetricFamily:
         return CounterMetricFamily(f"fogactors_{name}", about, labels=(*LANE, *more))
 
     started = counter("tasks_started", "Attempts that started")
     ended = counter("tasks_ended", "Tasks that reached their end", "state")
     retried = counter("tasks_retried", "Attempts that failed with another to follow")
-    handed_back = counter("tasks_handed_back", "Tasks that went back to their queue, uncounted")
+    requeued = counter("tasks_handed_back", "Tasks that went back to their queue, uncounted")
     crashed = counter("worker_crashes", "Worker processes that died in the middle of a task")
     wait = HistogramMetricFamily("fogactors_task_wait_seconds", "From ready to started", labels=LANE)
     run = HistogramMetricFamily("fogactors_task_run_seconds", "Of the last attempt", labels=LANE)
     for seen in alive:
-        for lane in seen.process.lanes:
+        for lane in seen.process.queue_totals:
             labels = (*seen.labels, lane.tier, lane.priority)
             started.add_metric(labels, lane.started)
             for state in get_args(TaskState):
                 ended.add_metric((*labels, state), lane.ended.get(state, 0))
             retried.add_metric(labels, lane.retried)
-            handed_back.add_metric(labels, lane.handed_back)
+            requeued.add_metric(labels, lane.requeued)
             crashed.add_metric(labels, lane.crashed)
             for family, spread in ((wait, lane.wait), (run, lane.run)):
                 family.add_metric(labels, _buckets(seen.process.bounds_s, spread), spread.sum_s)
-    yield from (started, ended, retried, handed_back, crashed, wait, run)
+    yield from (started, ended, retried, requeued, crashed, wait, run)
 
 
-def _buckets(bounds_s: list[float], spread: Spread) -> list[tuple[str, float]]:
+def _buckets(bounds_s: list[float], spread: Histogram) -> list[tuple[str, float]]:
     """Return the histogram as Prometheus has it: each bucket counts those before it as well."""
     buckets: list[tuple[str, float]] = []
     total = 0

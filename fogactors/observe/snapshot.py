@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 import anyio
 
-from fogactors.core import ActorSystem, Node
+from fogactors.core import ActorNode, ActorSystem
 from fogactors.errors import FogError
 from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.requests import GetLoad
@@ -60,7 +60,7 @@ class Snapshot:
     at: datetime
     tiers: tuple[TierRow, ...]
     depths: Mapping[str, Depth]
-    nodes: tuple[Node, ...]
+    nodes: tuple[ActorNode, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ async def look(program: ProgramLike) -> Snapshot:
     return Snapshot(datetime.now(UTC), tuple(rows), await program.depths(), nodes)
 
 
-def _executors(nodes: tuple[Node, ...]) -> Iterator[tuple[str, str]]:
+def _executors(nodes: tuple[ActorNode, ...]) -> Iterator[tuple[str, str]]:
     """Yield tier and path of each executor in the tree; a process need not serve every tier."""
     for node in nodes:
         if node.kind == "supervisor" and node.id.startswith(EXECUTOR):

@@ -8,7 +8,7 @@ from typing import Final
 from rich.table import Table
 from rich.text import Text
 
-from fogactors.core import ChildSpec, Node, SupervisorSpec, walk
+from fogactors.core import ActorNode, ChildSpec, SupervisorSpec, walk
 from fogactors.observe.terminal import PlainTable
 
 _STYLES: Final = {"running": "green", "stuck": "bold red", "restarting": "yellow", "starting": "yellow"}
@@ -33,7 +33,7 @@ def _policy(spec: ChildSpec | SupervisorSpec) -> str:
     return f"mailbox {spec.mailbox}, {spec.overflow}"
 
 
-def tree_live(nodes: Iterable[Node]) -> Table:
+def tree_live(nodes: Iterable[ActorNode]) -> Table:
     """Return the running tree as a table: state, restarts so far, messages in the mailbox."""
     table = PlainTable("actor", "state", "restarts", "mailbox", numbers=("restarts", "mailbox"))
     for depth, node in _flat(nodes):
@@ -47,7 +47,7 @@ def tree_live(nodes: Iterable[Node]) -> Table:
     return table
 
 
-def _flat(nodes: Iterable[Node], depth: int = 0) -> Iterator[tuple[int, Node]]:
+def _flat(nodes: Iterable[ActorNode], depth: int = 0) -> Iterator[tuple[int, ActorNode]]:
     for node in nodes:
         yield depth, node
         yield from _flat(node.children, depth + 1)

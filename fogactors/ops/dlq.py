@@ -38,14 +38,14 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.messages import DeadLetter, DeadLetterFate, LetterState, Reason, Task
+from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import Store
-from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, FATE_TYPE, Replay, publish_fate, replay_of
+from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, UPDATE_TYPE, Replay, publish_update, replay_of
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
-from fogactors.wire.topology import DLQ, PARKED, TASKS
+from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 
 # -- choose, by the index
 
@@ -74,7 +74,7 @@ class Selection:
     text: str = ""
     older_than_s: float | None = None
     newer_than_s: float | None = None
-    states: frozenset[LetterState] = frozenset({"parked"})
+    states: frozenset[DeadLetterState] = frozenset({"parked"})
     limit: int | None = None
 
     def matches(self, letter: ParkedLetter, now: datetime) -> bool:
@@ -188,13 +188,13 @@ class StreamReader:
         found = None if entry.offset in self._gone else await self._at(entry.offset)
         if found is None:
             raise DeadLetterMissing(
-                f"dead letter {entry.id!r}: the stream {PARKED} no longer has its body; `fogactors dlq purge` removes "
-                "it from the index"
+                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} no longer has its body; `fogactors dlq purge` "
+                "removes it from the index"
             )
         letter = _letter(found)
         if letter is None or letter.id != entry.id:
             raise DeadLetterMissing(
-                f"dead letter {entry.id!r}: the stream {PARKED} has another message at its offset; was the stream "
+                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has another message at its offset; was the stream "
                 "deleted? `fogactors dlq purge` removes it from the index"
             )
         return letter
@@ -244,7 +244,7 @@ class StreamReader:
 
         start = "first" if isinstance(offset, str) else offset
         try:
-            self._consumer = await self._bus.consume(PARKED, take, prefetch=PREFETCH, on_lost=lost, offset=start)
+            self._consumer = await self._bus.consume(DLQ_STREAM, take, prefetch=PREFETCH, on_lost=lost, offset=start)
         except BusError:
             send.close()
             self._incoming.close()
@@ -257,11 +257,11 @@ class StreamReader:
                 delivery = await self._incoming.receive()
         except TimeoutError:
             raise BusUnavailable(
-                f"the stream {PARKED} gave nothing at offset {self._next} within {READ_S:g} s; the broker is slow, or "
-                "the stream was deleted and created again"
+                f"the stream {DLQ_STREAM} gave nothing at offset {self._next} within {READ_S:g} s; the broker is slow, "
+                "or the stream was deleted and created again"
             ) from None
         except anyio.EndOfStream:
-            raise BusUnavailable(f"while reading the stream {PARKED}: {self._why_lost}") from None
+            raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {self._why_lost}") from None
         self._next = _offset(delivery) + 1
         await delivery.ack()
         return delivery
@@ -277,7 +277,7 @@ class StreamReader:
 
 def _offset(delivery: Delivery) -> int:
     if delivery.offset is None:
-        raise BusUnavailable(f"{PARKED} is no stream; `fogactors topology diff` shows what it should be")
+        raise BusUnavailable(f"{DLQ_STREAM} is no stream; `fogactors topology diff` shows what it should be")
     return delivery.offset
 
 
@@ -292,8 +292,8 @@ def _past(record: Delivery, id_: str) -> PastEvent | None:
     with suppress(msgspec.MsgspecError, UnicodeError, WireError):
         if msgspec.json.decode(record.body, type=_Id).id != id_:
             return None
-        if record.type == FATE_TYPE:
-            fate = decode(record.body, DeadLetterFate, record.content_type)
+        if record.type == UPDATE_TYPE:
+            fate = decode(record.body, DeadLetterUpdate, record.content_type)
             return PastEvent(fate.at, fate.state, fate.generation, f"by {fate.by}" if fate.by else "")
         if letter := _letter(record):
             what = "edited" if letter.revision else "parked"
@@ -304,10 +304,10 @@ def _past(record: Delivery, id_: str) -> PastEvent | None:
 # -- edit
 
 
-def task_of(letter: DeadLetter) -> Task:
+def task_of(letter: DeadLetter) -> TaskMessage:
     """Return the letter's task. Raises `WireError` when the letter has none."""
     try:
-        return decode(letter.body, Task, letter.content_type)
+        return decode(letter.body, TaskMessage, letter.content_type)
     except WireError as error:
         text = f"dead letter {letter.id!r} has no task that can be edited: {error}"
         raise WireError(text) from error
@@ -469,7 +469,7 @@ class Operator:
     async def append(self, letter: DeadLetter) -> None:
         """Append an edited letter to the stream. Raises `BusError`, and then nothing has changed."""
         message = Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
-        await self._bus.publish(PARKED, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
+        await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
 
     async def wait_indexed(self, letter: DeadLetter) -> bool:
         """Wait until the index has a stored letter, and return whether it has. Until then a replay by id would use the
@@ -544,17 +544,17 @@ class Operator:
             letter = replace(letter, generation=max(last, letter.generation))
         await self.replay_letter(now, letter)
 
-    async def _mark(self, entry: ParkedLetter, state: LetterState, *, replayed_as: int | None = None) -> None:
+    async def _mark(self, entry: ParkedLetter, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # The stream comes first: the index can be rebuilt from it.
         at = self.store.clock.now()
-        fate = DeadLetterFate(
+        fate = DeadLetterUpdate(
             id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
         )
         try:
-            await publish_fate(self._bus, fate, timeout=self._timeout_s)
+            await publish_update(self._bus, fate, timeout=self._timeout_s)
         except (Unroutable, QueueFull) as error:
             # This ends the command, or the next letters would be published and not marked either.
-            raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {PARKED}: {error}") from error
+            raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
         await self.store.letters.mark(fate)
 
     async def _publish(self, replay: Replay) -> None:

@@ -21,7 +21,7 @@ from fogactors.errors import AccessRefused, BusUnavailable
 from fogactors.ops.problems import RULES as STATUS_RULES
 from fogactors.ops.problems import Problem, dead_letters
 from fogactors.ops.queues import is_up
-from fogactors.ops.status import Facts, read_facts
+from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
 from fogactors.wire.access import is_on_broker, permissions
 
@@ -32,7 +32,7 @@ ANY: Final = (".*", "^.*$")
 """Permissions that miss nothing."""
 
 
-class Setup(Struct, frozen=True, kw_only=True):
+class Installation(Struct, frozen=True, kw_only=True):
     """An installation and its settings.
 
     Attributes:
@@ -43,18 +43,18 @@ class Setup(Struct, frozen=True, kw_only=True):
     """
 
     settings: Settings
-    facts: Facts
+    facts: SystemStatus
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] | None = None
     limit_mb: int | None = None
     unchecked: tuple[str, ...] = ()
 
 
-async def read_setup(settings: Settings) -> Setup:
-    """Ask the broker and the store. Raises what `read_facts` raises."""
-    facts, limit_mb = await read_facts(settings), memory_limit_mb()
+async def read_installation(settings: Settings) -> Installation:
+    """Ask the broker and the store. Raises what `read_status` raises."""
+    facts, limit_mb = await read_status(settings), memory_limit_mb()
     if is_up(settings) or facts.broker.error:
-        return Setup(settings=settings, facts=facts, limit_mb=limit_mb)
+        return Installation(settings=settings, facts=facts, limit_mb=limit_mb)
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] | None = None
     unchecked: list[str] = []
@@ -73,7 +73,7 @@ async def read_setup(settings: Settings) -> Setup:
                 rights = tuple(await management.permissions())
         except (AccessRefused, BusUnavailable) as error:
             unchecked.append(f"permissions: {error}")
-    return Setup(
+    return Installation(
         settings=settings,
         facts=facts,
         differences=differences,
@@ -83,7 +83,7 @@ async def read_setup(settings: Settings) -> Setup:
     )
 
 
-def findings_of(setup: Setup) -> list[Problem]:
+def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: first what keeps the installation from working, then its settings."""
     # Dead letters are failures of the application, not of the installation.
     now = [problem for rule in STATUS_RULES if rule is not dead_letters for problem in rule(setup.facts)]
@@ -93,7 +93,7 @@ def findings_of(setup: Setup) -> list[Problem]:
 # -- Redis
 
 
-def redis_evicts(setup: Setup) -> Iterator[Problem]:
+def redis_evicts(setup: Installation) -> Iterator[Problem]:
     eviction = setup.facts.store.eviction
     if eviction not in (None, "noeviction"):
         yield Problem(
@@ -103,7 +103,7 @@ def redis_evicts(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def redis_keeps_nothing(setup: Setup) -> Iterator[Problem]:
+def redis_keeps_nothing(setup: Installation) -> Iterator[Problem]:
     if setup.facts.store.keeps is False:
         yield Problem(
             "Redis does not write its data to disk: appendonly is no",
@@ -112,7 +112,7 @@ def redis_keeps_nothing(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def redis_syncs_late(setup: Setup) -> Iterator[Problem]:
+def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
     store = setup.facts.store
     if store.keeps and store.sync not in (None, "always"):
         yield Problem(
@@ -122,7 +122,7 @@ def redis_syncs_late(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def history_too_large(setup: Setup) -> Iterator[Problem]:
+def history_too_large(setup: Installation) -> Iterator[Problem]:
     store, history = setup.facts.store, setup.settings.history
     if history.keep_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
@@ -135,7 +135,7 @@ def history_too_large(setup: Setup) -> Iterator[Problem]:
 # -- RabbitMQ
 
 
-def version_with_traps(setup: Setup) -> Iterator[Problem]:
+def version_with_traps(setup: Installation) -> Iterator[Problem]:
     kind, _, text = setup.facts.broker.kind.partition(" ")
     numbers = text.split(".")
     if kind != "RabbitMQ" or not all(number.isdecimal() for number in numbers[:2]):
@@ -156,7 +156,7 @@ def version_with_traps(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def tasks_taken_back_early(setup: Setup) -> Iterator[Problem]:
+def tasks_taken_back_early(setup: Installation) -> Iterator[Problem]:
     changed = [each for each in setup.differences if _kind(each) == "timeout"]
     if changed:
         found = "its default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
@@ -168,7 +168,7 @@ def tasks_taken_back_early(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def operator_policy(setup: Setup) -> Iterator[Problem]:
+def operator_policy(setup: Installation) -> Iterator[Problem]:
     for todo, changed in _by_cure(setup, "operator").items():
         yield Problem(
             f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].fact}",
@@ -177,7 +177,7 @@ def operator_policy(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def other_topology(setup: Setup) -> Iterator[Problem]:
+def other_topology(setup: Installation) -> Iterator[Problem]:
     for todo, changed in _by_cure(setup, "other").items():
         yield Problem(
             f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].fact}",
@@ -186,7 +186,7 @@ def other_topology(setup: Setup) -> Iterator[Problem]:
         )
 
 
-def _by_cure(setup: Setup, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
+def _by_cure(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
     """Group the differences of one kind by what ends them: `topology apply` removes nothing that others have made."""
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
     groups: dict[str, list[Difference]] = {}
@@ -207,7 +207,7 @@ def _kind(difference: Difference) -> Literal["timeout", "operator", "other"]:
     return "timeout" if difference.what.endswith(" consumer-timeout") else "other"
 
 
-def missing_permission(setup: Setup) -> Iterator[Problem]:
+def missing_permission(setup: Installation) -> Iterator[Problem]:
     if setup.rights is None:
         return
     there = {row["user"]: row for row in setup.rights}
@@ -230,7 +230,7 @@ def missing_permission(setup: Setup) -> Iterator[Problem]:
 # -- this machine
 
 
-def container_too_small(setup: Setup) -> Iterator[Problem]:
+def container_too_small(setup: Installation) -> Iterator[Problem]:
     largest = setup.settings.tiers[-1]
     if text := narrow(largest.name, largest.memory_mb, setup.limit_mb):
         yield Problem(
@@ -240,7 +240,7 @@ def container_too_small(setup: Setup) -> Iterator[Problem]:
         )
 
 
-RULES: Final[tuple[Callable[[Setup], Iterator[Problem]], ...]] = (
+RULES: Final[tuple[Callable[[Installation], Iterator[Problem]], ...]] = (
     redis_evicts,
     redis_keeps_nothing,
     redis_syncs_late,

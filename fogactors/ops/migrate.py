@@ -31,7 +31,7 @@ from fogactors.messaging.session import Session
 from fogactors.store import Keyspace, Store
 from fogactors.store.connect import close_store, make_store
 from fogactors.store.schedules import Schedule
-from fogactors.wire.topology import PARKED, RPC_PREFIX, Topology, delayed_s, is_delay_queue
+from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
 if TYPE_CHECKING:
     from fogactors.bus.embedded.channel import MemoryDelivery
@@ -124,7 +124,7 @@ async def take_step(settings: Settings, broker: MemoryBroker, store: Keyspace, s
             case "queues":
                 return await _move_queues(broker, old, new)
             case "letters":
-                return await _move(broker, old, new, PARKED, anyio.current_time() + STEP_S, step.after or 0)
+                return await _move(broker, old, new, DLQ_STREAM, anyio.current_time() + STEP_S, step.after or 0)
     finally:
         with anyio.CancelScope(shield=True):  # both have a budget
             await old.close()
@@ -156,7 +156,7 @@ def _is_moved(queue: str) -> bool:
 
 
 async def _move_queues(broker: MemoryBroker, old: MemoryBus, new: ForwardingBus) -> Moved:
-    names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != PARKED]
+    names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != DLQ_STREAM]
     # Delayed messages first: they would come back to the queues behind them.
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
     until, counts, full = anyio.current_time() + STEP_S, dict[str, int](), tuple[str, ...]()

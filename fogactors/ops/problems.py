@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from fogactors.messages import PRIORITIES
 from fogactors.ops.queues import WORKER, QueueState
-from fogactors.ops.status import Facts
+from fogactors.ops.status import SystemStatus
 from fogactors.store.clock import SKEW_TOLD_S
 from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
@@ -36,7 +36,7 @@ class Problem(Struct, frozen=True):
     todo: str
 
 
-def problems_of(facts: Facts) -> list[Problem]:
+def problems_of(facts: SystemStatus) -> list[Problem]:
     """Return all problems, the most urgent first."""
     return [problem for rule in RULES for problem in rule(facts)]
 
@@ -44,7 +44,7 @@ def problems_of(facts: Facts) -> list[Problem]:
 # -- the broker
 
 
-def broker_down(facts: Facts) -> Iterator[Problem]:
+def broker_down(facts: SystemStatus) -> Iterator[Problem]:
     if facts.broker.error:
         yield Problem(
             facts.broker.error,
@@ -53,7 +53,7 @@ def broker_down(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def broker_short_of_memory_or_disk(facts: Facts) -> Iterator[Problem]:
+def broker_short_of_memory_or_disk(facts: SystemStatus) -> Iterator[Problem]:
     for node in facts.broker.nodes:
         for alarm in node.alarms:
             look = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
@@ -70,7 +70,7 @@ def broker_short_of_memory_or_disk(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def cluster_member_down(facts: Facts) -> Iterator[Problem]:
+def cluster_member_down(facts: SystemStatus) -> Iterator[Problem]:
     nodes = facts.broker.nodes
     down = [node.name for node in nodes if not node.running]
     left = len(nodes) - len(down)
@@ -85,7 +85,7 @@ def cluster_member_down(facts: Facts) -> Iterator[Problem]:
 # -- the store
 
 
-def store_down(facts: Facts) -> Iterator[Problem]:
+def store_down(facts: SystemStatus) -> Iterator[Problem]:
     if facts.store.error:
         yield Problem(
             facts.store.error,
@@ -94,7 +94,7 @@ def store_down(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def store_takes_no_writes(facts: Facts) -> Iterator[Problem]:
+def store_takes_no_writes(facts: SystemStatus) -> Iterator[Problem]:
     store = facts.store
     if not store.refusal:
         return
@@ -107,7 +107,7 @@ def store_takes_no_writes(facts: Facts) -> Iterator[Problem]:
         yield Problem(f"the store takes no writes: {store.refusal}", means, "redis-cli INFO persistence")
 
 
-def store_nearly_full(facts: Facts) -> Iterator[Problem]:
+def store_nearly_full(facts: SystemStatus) -> Iterator[Problem]:
     store = facts.store
     if store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb and not store.refusal:
         yield Problem(
@@ -120,7 +120,7 @@ def store_nearly_full(facts: Facts) -> Iterator[Problem]:
 # -- queues
 
 
-def no_topology(facts: Facts) -> Iterator[Problem]:
+def no_topology(facts: SystemStatus) -> Iterator[Problem]:
     queues = facts.queues
     if queues and not queues.note and all(queue.name != DLQ for queue in queues.queues):
         yield Problem(
@@ -128,7 +128,7 @@ def no_topology(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def no_worker(facts: Facts) -> Iterator[Problem]:
+def no_worker(facts: SystemStatus) -> Iterator[Problem]:
     """Find queues from which nobody takes what waits, by the command that would."""
     found: dict[str, list[QueueState]] = {}
     for queue in _of_applications(facts):
@@ -144,7 +144,7 @@ def no_worker(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def no_matching_worker(facts: Facts) -> Iterator[Problem]:
+def no_matching_worker(facts: SystemStatus) -> Iterator[Problem]:
     if beats := [beat for beat in facts.processes or () if beat.unknown]:
         names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
         nodes = ", ".join(sorted({beat.node for beat in beats}))
@@ -156,7 +156,7 @@ def no_matching_worker(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def queue_paused(facts: Facts) -> Iterator[Problem]:
+def queue_paused(facts: SystemStatus) -> Iterator[Problem]:
     for queue in _of_applications(facts):
         if queue.is_paused and queue.ready:
             yield Problem(
@@ -166,7 +166,7 @@ def queue_paused(facts: Facts) -> Iterator[Problem]:
             )
 
 
-def queue_full(facts: Facts) -> Iterator[Problem]:
+def queue_full(facts: SystemStatus) -> Iterator[Problem]:
     for queue in _of_applications(facts):
         limit = queue.max_length
         if limit is None or queue.ready < NEAR * limit:
@@ -183,7 +183,7 @@ def queue_full(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def results_pending(facts: Facts) -> Iterator[Problem]:
+def results_pending(facts: SystemStatus) -> Iterator[Problem]:
     queue = _queue(facts, RESULTS_PENDING)
     if queue and queue.ready:
         is_reaped = queue.consumers > 0
@@ -198,7 +198,7 @@ def results_pending(facts: Facts) -> Iterator[Problem]:
 # -- dead letters
 
 
-def no_reaper(facts: Facts) -> Iterator[Problem]:
+def no_reaper(facts: SystemStatus) -> Iterator[Problem]:
     queue = _queue(facts, DLQ)
     if queue and not queue.consumers:
         wait = f" {_count(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
@@ -209,7 +209,7 @@ def no_reaper(facts: Facts) -> Iterator[Problem]:
         )
 
 
-def dead_letters(facts: Facts) -> Iterator[Problem]:
+def dead_letters(facts: SystemStatus) -> Iterator[Problem]:
     letters = facts.letters
     if letters and letters.last:
         last = letters.last
@@ -224,7 +224,7 @@ def dead_letters(facts: Facts) -> Iterator[Problem]:
 # -- processes
 
 
-def wrong_clock(facts: Facts) -> Iterator[Problem]:
+def wrong_clock(facts: SystemStatus) -> Iterator[Problem]:
     skews = {beat.node: beat.clock_skew_s for beat in facts.processes or () if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
     for node, skew_s in skews.items():
         yield Problem(
@@ -234,7 +234,7 @@ def wrong_clock(facts: Facts) -> Iterator[Problem]:
         )
 
 
-RULES: Final[tuple[Callable[[Facts], Iterator[Problem]], ...]] = (
+RULES: Final[tuple[Callable[[SystemStatus], Iterator[Problem]], ...]] = (
     broker_down,
     broker_short_of_memory_or_disk,
     cluster_member_down,
@@ -256,11 +256,11 @@ RULES: Final[tuple[Callable[[Facts], Iterator[Problem]], ...]] = (
 # -- queues and their workers
 
 
-def _queue(facts: Facts, name: str) -> QueueState | None:
+def _queue(facts: SystemStatus, name: str) -> QueueState | None:
     return next((queue for queue in facts.queues.queues if queue.name == name), None) if facts.queues else None
 
 
-def _of_applications(facts: Facts) -> list[QueueState]:
+def _of_applications(facts: SystemStatus) -> list[QueueState]:
     """Return the queues whose messages somebody has to take, without those of the reaper and of single processes."""
     queues = facts.queues.queues if facts.queues else ()
     others = (DLQ, RESULTS_PENDING)
@@ -296,7 +296,7 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # any client may name a queue
 
 
-def _is_helped(queue: QueueState, facts: Facts) -> bool:
+def _is_helped(queue: QueueState, facts: SystemStatus) -> bool:
     """Return whether a larger tier takes these tasks. Its executor reads the queue only while it has free slots."""
     place = _place(queue.name, facts.tiers)
     if place is None:

@@ -34,7 +34,7 @@ from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.times import utc_now
 from fogactors.wire.access import control_queue
-from fogactors.wire.topology import PARKED, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
+from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
 from fogactors.wire.work import work_delay_queue, work_queue
 
 QUEUES: Final = "fogactors.queues"
@@ -91,7 +91,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     @property
     def is_feed(self) -> bool:
         """Return whether it keeps messages for anybody who wants to read them, so that they need no consumer."""
-        return self.name == PARKED or (self.name in _FEEDS and not self.consumers)
+        return self.name == DLQ_STREAM or (self.name in _FEEDS and not self.consumers)
 
     @property
     def backlog_s(self) -> float | None:

@@ -1,6 +1,6 @@
 """Collect what an operator has to know of an installation: its broker, store, processes, queues and dead letters.
 
-`read_facts` asks for it, and `fogactors.ops.problems` judges it. What does not answer is itself a fact.
+`read_status` asks for it, and `fogactors.ops.problems` judges it. What does not answer is itself a fact.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, StoreUnavailable
-from fogactors.messages import Beat
+from fogactors.messages import Heartbeat
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import Queues, is_up, read_queues
 from fogactors.ops.topology import open_management
@@ -40,7 +40,7 @@ class BrokerNode(Struct, frozen=True, kw_only=True):
     data_dir: str = ""
 
 
-class BrokerFacts(Struct, frozen=True, kw_only=True):
+class BrokerStatus(Struct, frozen=True, kw_only=True):
     """The broker.
 
     Attributes:
@@ -56,7 +56,7 @@ class BrokerFacts(Struct, frozen=True, kw_only=True):
     nodes: tuple[BrokerNode, ...] = ()
 
 
-class StoreFacts(Struct, frozen=True, kw_only=True):
+class StoreStatus(Struct, frozen=True, kw_only=True):
     """The store.
 
     Attributes:
@@ -83,7 +83,7 @@ class StoreFacts(Struct, frozen=True, kw_only=True):
     sync: str | None = None
 
 
-class LetterFacts(Struct, frozen=True, kw_only=True):
+class DeadLetterSummary(Struct, frozen=True, kw_only=True):
     """The dead letters that nobody has replayed or purged: how many, and the newest.
 
     `errors`: the newest letter of each of the last tasks that had one. `position`: of the index.
@@ -95,19 +95,21 @@ class LetterFacts(Struct, frozen=True, kw_only=True):
     errors: tuple[ParkedLetter, ...] = ()
 
 
-class Facts(Struct, frozen=True, kw_only=True):
+class SystemStatus(Struct, frozen=True, kw_only=True):
     """An installation. `at`: by the store's clock. `None`: unknown, because the broker or the store does not answer."""
 
     at: datetime
     tiers: tuple[str, ...]
-    broker: BrokerFacts
-    store: StoreFacts
+    broker: BrokerStatus
+    store: StoreStatus
     queues: Queues | None = None
-    processes: tuple[Beat, ...] | None = None
-    letters: LetterFacts | None = None
+    processes: tuple[Heartbeat, ...] | None = None
+    letters: DeadLetterSummary | None = None
 
 
-async def read_facts(settings: Settings, before: Facts | None = None, clients: Clients | None = None) -> Facts:
+async def read_status(
+    settings: Settings, before: SystemStatus | None = None, clients: Clients | None = None
+) -> SystemStatus:
     """Ask the broker and the store at the same time.
 
     Args:
@@ -122,8 +124,8 @@ async def read_facts(settings: Settings, before: Facts | None = None, clients: C
         raise ConfigError("[store] url names no store; name the Redis of the workers, e.g. by FOGACTORS_STORE__URL")
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
     reach = replace(clients, settings=settings) if clients else Clients(settings)
-    asked: list[tuple[BrokerFacts, Queues | None]] = []
-    stored: list[tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]] = []
+    asked: list[tuple[BrokerStatus, Queues | None]] = []
+    stored: list[tuple[StoreStatus, datetime, tuple[Heartbeat, ...] | None, DeadLetterSummary | None]] = []
 
     async def ask_broker() -> None:
         asked.append(await _read_broker(reach))
@@ -135,7 +137,7 @@ async def read_facts(settings: Settings, before: Facts | None = None, clients: C
         asking.start_soon(ask_broker)
         asking.start_soon(ask_store)
     (broker, queues), (store, at, processes, letters) = asked[0], stored[0]
-    return Facts(
+    return SystemStatus(
         at=at,
         tiers=tuple(tier.name for tier in settings.tiers),
         broker=broker,
@@ -154,7 +156,7 @@ def _place(url: str) -> str:
 # -- the broker
 
 
-async def _read_broker(clients: Clients) -> tuple[BrokerFacts, Queues | None]:
+async def _read_broker(clients: Clients) -> tuple[BrokerStatus, Queues | None]:
     settings = clients.settings
     place = _place(settings.bus.url)
     try:
@@ -162,17 +164,17 @@ async def _read_broker(clients: Clients) -> tuple[BrokerFacts, Queues | None]:
             version = ".".join(map(str, bus.version))
         queues = await read_queues(settings, clients=clients)
     except BusUnavailable as error:
-        return BrokerFacts(place=place, error=str(error)), None
+        return BrokerStatus(place=place, error=str(error)), None
     if is_up(settings):
-        return BrokerFacts(place=place, kind=UP), queues
+        return BrokerStatus(place=place, kind=UP), queues
     try:
         async with open_management(settings) as management:
             rows = await management.nodes()
     except (BusUnavailable, AccessRefused):  # the note of the queues says why
-        return BrokerFacts(place=place, kind=f"RabbitMQ {version}"), queues
+        return BrokerStatus(place=place, kind=f"RabbitMQ {version}"), queues
     version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
     nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
-    return BrokerFacts(place=place, kind=f"RabbitMQ {version}", nodes=nodes), queues
+    return BrokerStatus(place=place, kind=f"RabbitMQ {version}", nodes=nodes), queues
 
 
 def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
@@ -187,11 +189,11 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 
 
 async def _read_store(
-    clients: Clients, known: LetterFacts | None
-) -> tuple[StoreFacts, datetime, tuple[Beat, ...] | None, LetterFacts | None]:
+    clients: Clients, known: DeadLetterSummary | None
+) -> tuple[StoreStatus, datetime, tuple[Heartbeat, ...] | None, DeadLetterSummary | None]:
     place, at = _place(clients.settings.store.url), datetime.now(UTC)
-    processes: tuple[Beat, ...] | None = None
-    letters: LetterFacts | None = None
+    processes: tuple[Heartbeat, ...] | None = None
+    letters: DeadLetterSummary | None = None
     try:
         async with clients.store("status") as store:
             at = store.clock.now()
@@ -200,22 +202,22 @@ async def _read_store(
                 processes = tuple(await store.beats())
                 letters = await _read_letters(store, known)
     except StoreUnavailable as error:
-        facts = StoreFacts(place=place, error=str(error))
+        facts = StoreStatus(place=place, error=str(error))
     return facts, at, processes, letters
 
 
-async def _describe(store: Store, place: str, is_of_up: bool) -> StoreFacts:
+async def _describe(store: Store, place: str, is_of_up: bool) -> StoreStatus:
     refusal = ""
     try:
         await store.check_writable()
     except StoreUnavailable as error:
         refusal = str(error)
     if is_of_up:
-        return StoreFacts(place=place, kind=UP, refusal=refusal)
+        return StoreStatus(place=place, kind=UP, refusal=refusal)
     from fogactors.store.client import RedisStore  # here, for what its library costs
 
     info = await store.describe() if isinstance(store, RedisStore) else {}
-    return StoreFacts(
+    return StoreStatus(
         place=place,
         kind=f"Redis {info.get('redis_version', '')}".strip(),
         refusal=refusal,
@@ -232,7 +234,7 @@ def _mb(size: int | None) -> float | None:
     return None if size is None else round(size / MIB, 1)
 
 
-async def _read_letters(store: Store, known: LetterFacts | None) -> LetterFacts:
+async def _read_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
     position = await store.letters.position()
     if known is not None and known.position == position:  # reading all letters takes a while
         return known
@@ -241,4 +243,4 @@ async def _read_letters(store: Store, known: LetterFacts | None) -> LetterFacts:
         parked += len(letters)
         newest |= {letter.name: letter for letter in letters}
     errors = tuple(sorted(newest.values(), key=lambda letter: -letter.offset)[:LAST_ERRORS])
-    return LetterFacts(parked=parked, last=errors[0] if errors else None, position=position, errors=errors)
+    return DeadLetterSummary(parked=parked, last=errors[0] if errors else None, position=position, errors=errors)

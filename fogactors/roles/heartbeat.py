@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
-from fogactors.messages import Beat
+from fogactors.messages import Heartbeat
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_TOLD_S, skew_text
@@ -94,7 +94,7 @@ class _Heartbeat:
         self._emit = emit
         self._clock = context.store.clock
         self._writer = context.store.beat_writer()
-        self._written: Beat | None = None
+        self._written: Heartbeat | None = None
         self._alarmed = False
         self._away = False
         self._skewed = False
@@ -129,7 +129,7 @@ class _Heartbeat:
     def _beat(self, lag_s: float) -> bool:
         """Write a heartbeat. Return whether that succeeded."""
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
-        beat = Beat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
+        beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
         if loads := self.loads:
             beat.tier = ",".join(load.tier for load in loads)
             beat.cpu = round(sum(load.size.cpu for load in loads), 3)

@@ -11,7 +11,7 @@ from fogactors.roles.base import DRAIN_MARGIN_S, RoleContext, controlled
 from fogactors.tasks.commands import CommandHandler, ControlActor
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.inspection import Signature, signature_of
-from fogactors.tasks.requests import Cancel, Inspect, Pause, PauseState, Refresh, Resume, Where
+from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Refresh, Resume
 
 EXECUTOR = "executor"
 """The id of the child that drains."""
@@ -72,5 +72,5 @@ _COMMANDS: Final[dict[Command, CommandHandler]] = {
     "refresh": _ask(lambda _: Refresh()),
     "inspect": _ask(lambda _: Inspect()),
     "cancel": _ask(lambda command: Cancel(command.task_id or "")),
-    "where": _ask(lambda command: Where(command.task_id or "")),
+    "where": _ask(lambda command: GetStatus(command.task_id or "")),
 }

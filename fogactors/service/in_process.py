@@ -11,7 +11,7 @@ from typing import Final
 
 from fogactors.bus import MemoryBroker
 from fogactors.errors import ConfigError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.messaging.event import group_queue
 from fogactors.runtime.discovery import find
 from fogactors.store import Store
@@ -61,7 +61,7 @@ async def report_unfinished(
         destination = key if delayed_s(queue) else queue
         if destination in patterns:
             counts[f"event {patterns[destination]}"] += 1
-        elif destination in task_queues and (task := decode(message.body, Task)).id not in cancelled:
+        elif destination in task_queues and (task := decode(message.body, TaskMessage)).id not in cancelled:
             counts[f"task {task.name}"] += 1
     if counts:
         work = ", ".join(f"{name} ({count})" for name, count in counts.most_common())

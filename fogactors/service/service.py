@@ -752,7 +752,7 @@ class Service:
         Returns their handles in the same order, when the broker has all of them.
 
         Raises:
-            SubmittedInPart: not all were submitted; its `handles` are those that were.
+            PartiallySubmitted: not all were submitted; its `handles` are those that were.
             ConfigError: the service is not connected.
         """
         checked = (call for call in calls if self._check(call.task))

@@ -14,7 +14,7 @@ from uuid import uuid4
 import anyio
 
 from fogactors.errors import StoreError, WireError
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.clock import Clock
 from fogactors.store.types import AttemptStart, Recorded, Store
 from fogactors.tasks.events import ResultUnrecorded
@@ -82,7 +82,7 @@ class GuardedStore:
         others = await self._ask(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
         return list(range(len(results))) if others is None else others
 
-    async def result(self, task: Task) -> TaskResult | None:
+    async def result(self, task: TaskMessage) -> TaskResult | None:
         """Return the result of this generation of a task, or of a newer one.
 
         Return `None` if there is none, or if the store does not answer. Then the task may run twice, but it has one
@@ -91,7 +91,7 @@ class GuardedStore:
         result = await self._ask(lambda: self._store.result(task.id), reads=True)
         return result if result is not None and result.generation >= task.generation else None
 
-    def start_of(self, task: Task) -> AttemptStart:
+    def start_of(self, task: TaskMessage) -> AttemptStart:
         """Return the start of a task that has just been delivered.
 
         Its `not_before` distinguishes two publishes of the same retry: each has its own, and republishing keeps it.

@@ -9,7 +9,7 @@
 | `fog:once:<key>` | string | the task that holds an idempotency key |
 | a lease's name, `fog:fence:<name>` | string | its owner; its fencing token |
 | a group's name, such as `fog:paused` | set | its members |
-| `fog:beat:<node>:<role>`, listed in `fog:beats` | string | JSON of a `Beat` |
+| `fog:beat:<node>:<role>`, listed in `fog:beats` | string | JSON of a `Heartbeat` |
 | `rabbitmq:node:<node>:heartbeat` | string | the last heartbeat of a RabbitMQ node, as a Unix time |
 | `fog:flow:*` | | the flows, see `redis_flows.py` |
 | `fog:dlq:*` | | the index of the dead letters, see `redis_letters.py` |
@@ -45,7 +45,7 @@ from redis.exceptions import (
 from redis.retry import Retry
 
 from fogactors.errors import LeaseLost, StoreRejected, StoreUnavailable, WireError
-from fogactors.messages import Beat, TaskResult
+from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import scripts
 from fogactors.store.clock import Clock, clock_of
 from fogactors.store.dlq import LetterIndex
@@ -300,18 +300,18 @@ class RedisStore:
             found: set[bytes] = await self._client.smembers(group)
         return frozenset(member.decode() for member in found)
 
-    async def beats(self) -> list[Beat]:
+    async def beats(self) -> list[Heartbeat]:
         async with self._reach("read the beats"):
             keys: list[bytes] = sorted(await self._client.smembers(BEATS))
             bodies: list[bytes | None] = await self._client.mget(keys) if keys else []
             gone = [key for key, body in zip(keys, bodies, strict=True) if body is None]
             if gone:
                 await self._client.srem(BEATS, *gone)
-        found: list[Beat] = []
+        found: list[Heartbeat] = []
         for body in bodies:
             try:
                 if body is not None:
-                    found.append(decode(body, Beat))
+                    found.append(decode(body, Heartbeat))
             except WireError:
                 continue  # written by another program; an unreadable heartbeat is none
         return sorted(found, key=lambda beat: (beat.node, beat.role))
@@ -408,7 +408,7 @@ class _BeatWriter:
             seconds, micros = self._client.time()
             self._clock.measured(seconds + micros / 1e6, asked)
 
-    def write(self, beat: Beat, ttl_s: float) -> None:
+    def write(self, beat: Heartbeat, ttl_s: float) -> None:
         key = _beat_key(beat)
         with self._reach("write a beat"), self._client.pipeline(transaction=True) as pipe:
             pipe.set(key, encode(beat), px=_ms(ttl_s))
@@ -419,7 +419,7 @@ class _BeatWriter:
         with self._reach("write a broker's beat"):
             self._client.register_script(scripts.BROKER_BEAT)(keys=[_broker_key(node)], args=[_ms(ttl_s)])
 
-    def withdraw(self, beat: Beat) -> None:
+    def withdraw(self, beat: Heartbeat) -> None:
         key = _beat_key(beat)
         with self._reach("withdraw a beat"):
             if self._client.get(key) == encode(beat):
@@ -504,7 +504,7 @@ def _starts_key(start: AttemptStart) -> str:
     return f"fog:attempt:starts:{start.generation}:{start.task_id}"
 
 
-def _beat_key(beat: Beat) -> str:
+def _beat_key(beat: Heartbeat) -> str:
     return f"fog:beat:{beat.node}:{beat.role}"
 
 

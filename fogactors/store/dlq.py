@@ -13,7 +13,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from fogactors.messages import UTC, DeadLetterFate, LetterState, Reason
+from fogactors.messages import UTC, DeadLetterState, DeadLetterUpdate, Reason
 
 BATCH = 1000
 """Letters per request: 50,000 need few requests, and none blocks the store for long."""
@@ -33,7 +33,7 @@ class ParkedLetter(Struct, kw_only=True, omit_defaults=True):
 
     id: str
     offset: int
-    state: LetterState = "parked"
+    state: DeadLetterState = "parked"
     reason: Reason
     name: str | None = None
     task_id: str | None = None
@@ -68,7 +68,9 @@ class LetterIndex(Protocol):
         """Return the stream offset up to which all records are applied, or `None` for an empty index."""
         ...
 
-    async def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterFate], upto: int) -> int | None:
+    async def apply(
+        self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int
+    ) -> int | None:
         """Apply records of the stream, in its order. May be repeated when the answer was lost.
 
         - Of two letters with one id, the newer generation wins, then the newer revision. An equal one only updates the
@@ -87,7 +89,7 @@ class LetterIndex(Protocol):
         """
         ...
 
-    async def mark(self, fate: DeadLetterFate) -> None:
+    async def mark(self, fate: DeadLetterUpdate) -> None:
         """Apply a fate before it is read from the stream, so that a second replay sees the first."""
         ...
 

@@ -27,7 +27,7 @@ from msgspec import structs
 
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.journal import Journal
-from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import BATCH, LetterIndex, ParkedLetter
 from fogactors.store.flows import FlowStore
@@ -167,7 +167,7 @@ class Keyspace:
         self._groups: dict[str, set[str]] = {}
         self._watch: tuple[int, float] | None = None  # the master lease that watches heartbeats, and since when
         self._listeners: dict[str, list[MemoryObjectSendStream[str]]] = {}
-        self._beats: _Expiring[Beat] = _Expiring(clock)
+        self._beats: _Expiring[Heartbeat] = _Expiring(clock)
         self._broker_beats: _Expiring[str] = _Expiring(clock)
         self._journal: Journal | None = None
         self._beats_lock = threading.Lock()  # other threads write heartbeats, and nothing else
@@ -289,7 +289,7 @@ class Keyspace:
             except (anyio.WouldBlock, anyio.BrokenResourceError):
                 self.notices_lost += 1
 
-    def beats(self) -> list[Beat]:
+    def beats(self) -> list[Heartbeat]:
         with self._beats_lock:
             beats = [copy.copy(beat) for beat in self._beats.values()]
         return sorted(beats, key=lambda beat: (beat.node, beat.role))
@@ -513,7 +513,7 @@ class MemoryStore:
     async def members(self, group: str) -> frozenset[str]:
         return frozenset((await self._reach())._groups.get(group, ()))
 
-    async def beats(self) -> list[Beat]:
+    async def beats(self) -> list[Heartbeat]:
         return (await self._reach()).beats()
 
     def beat_writer(self) -> BeatWriter:
@@ -559,7 +559,7 @@ class _BeatWriter:
     def read_clock(self) -> None:
         self._store.check()
 
-    def write(self, beat: Beat, ttl_s: float) -> None:
+    def write(self, beat: Heartbeat, ttl_s: float) -> None:
         self._check()
         with self._store._beats_lock:
             self._store._beats.put(f"{beat.node}/{beat.role}", copy.copy(beat), ttl_s)
@@ -569,7 +569,7 @@ class _BeatWriter:
         with self._store._beats_lock:
             self._store._broker_beats.put(node, node, ttl_s)
 
-    def withdraw(self, beat: Beat) -> None:
+    def withdraw(self, beat: Heartbeat) -> None:
         self._store.check(storing=True)
         key = f"{beat.node}/{beat.role}"
         with self._store._beats_lock:
@@ -595,12 +595,12 @@ class LetterTable:
     def __init__(self) -> None:
         self.position: int | None = None
         self._letters: dict[str, ParkedLetter] = {}
-        self._fates: dict[str, DeadLetterFate] = {}
+        self._fates: dict[str, DeadLetterUpdate] = {}
 
     def __len__(self) -> int:
         return len(self._letters)
 
-    def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterFate], upto: int) -> int | None:
+    def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int) -> int | None:
         if self.position == after:
             for record in records:
                 if isinstance(record, ParkedLetter):
@@ -621,7 +621,7 @@ class LetterTable:
             return
         self._letters[letter.id] = structs.replace(letter, state="parked", since=None, by="", replayed_as=None)
 
-    def mark(self, fate: DeadLetterFate) -> None:
+    def mark(self, fate: DeadLetterUpdate) -> None:
         letter, before = self._letters.get(fate.id), self._fates.get(fate.id)
         if letter is not None and letter.generation != fate.generation:
             return
@@ -682,11 +682,13 @@ class MemoryLetters:
         await self._reach()
         return self._table.position
 
-    async def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterFate], upto: int) -> int | None:
+    async def apply(
+        self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int
+    ) -> int | None:
         await self._reach(storing=True)
         return self._table.apply(after, records, upto)
 
-    async def mark(self, fate: DeadLetterFate) -> None:
+    async def mark(self, fate: DeadLetterUpdate) -> None:
         await self._reach(storing=True)
         self._table.mark(fate)
 

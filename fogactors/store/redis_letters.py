@@ -4,7 +4,7 @@ Each script takes all of `KEYS`, in this order:
 
 1. letters: a hash from id to the JSON of a `ParkedLetter`, as read from the stream;
 2. order: a sorted set of ids by stream offset. If the offset in a letter's JSON differs, this one counts;
-3. fates: a hash from id to the JSON of a `DeadLetterFate`. Separate, so that a change of state does not encode the
+3. fates: a hash from id to the JSON of a `DeadLetterUpdate`. Separate, so that a change of state does not encode the
    letter again. A fate may exist without its letter: that of a purged letter keeps later copies out;
 4. ages: a sorted set of the ids of letters and fates by the time (µs) after which they may be swept;
 5. position: the stream offset up to which all records are applied.
@@ -22,7 +22,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fogactors.errors import WireError
-from fogactors.messages import DeadLetterFate
+from fogactors.messages import DeadLetterUpdate
 from fogactors.store.dlq import BATCH, ParkedLetter
 from fogactors.wire.codec import decode, encode
 
@@ -165,11 +165,13 @@ class RedisLetters:
     async def position(self) -> int | None:
         return await self._run("read the position in the dead letters", "return position()")
 
-    async def apply(self, after: int | None, records: Sequence[ParkedLetter | DeadLetterFate], upto: int) -> int | None:
+    async def apply(
+        self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int
+    ) -> int | None:
         args = [arg for record in records for arg in _script_args(record)]
         return await self._run("index dead letters", APPLY, "" if after is None else after, upto, *args)
 
-    async def mark(self, fate: DeadLetterFate) -> None:
+    async def mark(self, fate: DeadLetterUpdate) -> None:
         id, generation, _, state, body, age = _script_args(fate)  # noqa: A001
         await self._run("mark a dead letter", MARK, id, generation, state, body, age)
 
@@ -209,9 +211,9 @@ class RedisLetters:
             await self._run("sweep dead letters", FORGET, _us(before), *ids)
 
 
-def _script_args(record: ParkedLetter | DeadLetterFate) -> tuple[Any, ...]:
+def _script_args(record: ParkedLetter | DeadLetterUpdate) -> tuple[Any, ...]:
     """Return the six arguments of `APPLY` for one record. A letter's state is stored in its fate."""
-    if isinstance(record, DeadLetterFate):
+    if isinstance(record, DeadLetterUpdate):
         return record.id, record.generation, "", record.state, encode(record), _us(record.at)
     letter = replace(record, state="parked", since=None, by="", replayed_as=None)
     return letter.id, letter.generation, letter.revision, letter.offset, encode(letter), _us(letter.last)
@@ -227,7 +229,7 @@ def _letter(body: bytes | None, offset: bytes | None, fate_body: bytes | None) -
     except (WireError, ValueError, OverflowError):
         return None
     try:
-        fate = decode(fate_body, DeadLetterFate) if fate_body is not None else None
+        fate = decode(fate_body, DeadLetterUpdate) if fate_body is not None else None
     except WireError:
         return letter
     if fate is not None and fate.generation == letter.generation:

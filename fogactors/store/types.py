@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol, runtime_checkable
 
-from fogactors.messages import Beat, TaskResult
+from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import LetterIndex
 from fogactors.store.flows import FlowStore
@@ -120,7 +120,7 @@ class BeatWriter(Protocol):
         """Do the same as `Store.read_clock`."""
         ...
 
-    def write(self, beat: Beat, ttl_s: float) -> None:
+    def write(self, beat: Heartbeat, ttl_s: float) -> None:
         """Write the heartbeat of a node's role."""
         ...
 
@@ -128,7 +128,7 @@ class BeatWriter(Protocol):
         """Write the heartbeat of a RabbitMQ node. Its value is the Unix time in whole seconds."""
         ...
 
-    def withdraw(self, beat: Beat) -> None:
+    def withdraw(self, beat: Heartbeat) -> None:
         """Delete this heartbeat, unless another process of the same node and role has written a newer one."""
         ...
 
@@ -281,7 +281,7 @@ class Store(Protocol):
     async def leave(self, group: str, member: str) -> None: ...
     async def members(self, group: str) -> frozenset[str]: ...
 
-    async def beats(self) -> list[Beat]:
+    async def beats(self) -> list[Heartbeat]:
         """Return the last heartbeat of each node and role that has not expired, sorted by node and role."""
         ...
 

@@ -54,7 +54,7 @@ class _Asked:
     done: anyio.Event = field(default_factory=anyio.Event)
 
 
-async def tell_cancelled(bus: Bus, task_id: str) -> None:
+async def broadcast_cancel(bus: Bus, task_id: str) -> None:
     """Tell the executors that a task is cancelled, without asking for answers. Raises `BusError`."""
     control = Control(id=secrets.token_hex(8), command="cancel", at=datetime.now(UTC), task_id=task_id)
     message = Message(encode(control), type="control", persistent=False)

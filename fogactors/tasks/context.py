@@ -15,7 +15,7 @@ from fogactors.errors import TaskDefinitionError
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from fogactors.messages import Task
+    from fogactors.messages import TaskMessage
     from fogactors.tasks.steps import Step
 
 
@@ -43,7 +43,7 @@ def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[
     return mark
 
 
-class Reporting:
+class ProgressReporter:
     """The progress of running work."""
 
     __slots__ = ("__weakref__", "note", "progress_made")
@@ -69,7 +69,7 @@ class Reporting:
         self.progress_made, self.note = float(made), note[:NOTE_LIMIT]
 
 
-class About(Struct, frozen=True, array_like=True):
+class AttemptInfo(Struct, frozen=True, array_like=True):
     """The data about one attempt that a worker process gets."""
 
     id: str = ""
@@ -79,12 +79,12 @@ class About(Struct, frozen=True, array_like=True):
     due: datetime | None = None
 
     @classmethod
-    def of(cls, task: Task) -> About:
+    def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the data of the next attempt of a task."""
         return cls(task.id, task.attempt, max(1, task.max_attempts), task.correlation_id or task.id, task.due)
 
 
-class Context(Reporting):
+class Context(ProgressReporter):
     """The running attempt, as the task's own function sees it.
 
     The worker fills a parameter with the default `Context()`; callers leave it out. In a direct call, such as a unit
@@ -160,18 +160,18 @@ class Context(Reporting):
         return Step(self.id, self._steps, name, partial(fn, *args, **kwargs))
 
     @classmethod
-    def of(cls, about: About, name: str) -> Context:
+    def of(cls, about: AttemptInfo, name: str) -> Context:
         """Return the context of one attempt, and make its progress available to `progress_of`."""
         context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due)
         keep(about.id, context)
         return context
 
 
-_running: Final[WeakValueDictionary[str, Reporting]] = WeakValueDictionary()
+_running: Final[WeakValueDictionary[str, ProgressReporter]] = WeakValueDictionary()
 """The running tasks by id. An entry disappears when the task's function has released its context."""
 
 
-def keep(task_id: str, reporting: Reporting) -> None:
+def keep(task_id: str, reporting: ProgressReporter) -> None:
     """Make the progress of a task available to `progress_of`, for as long as `reporting` exists."""
     _running[task_id] = reporting
 

@@ -18,19 +18,27 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.calls import brief, error_info
 from fogactors.errors import FogError, MessageTooLarge, WireError
-from fogactors.messages import DeadLetter, DeadLetterFate, ErrorInfo, Reason, Task, TaskResult, TaskState
+from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.ranges import Delay
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.retry import step_for
 from fogactors.wire.codec import amend, decode, encode
-from fogactors.wire.topology import DLQ, PARKED, RETRY_STEPS_S, TASK_DELIVERY_LIMIT, TASKS, due_queue, retry_exchange
+from fogactors.wire.topology import (
+    DLQ,
+    DLQ_STREAM,
+    RETRY_STEPS_S,
+    TASK_DELIVERY_LIMIT,
+    TASKS,
+    due_queue,
+    retry_exchange,
+)
 from fogactors.wire.work import work_delay_queue
 
 DEAD_LETTER_TYPE: Final = "dead_letter"
 """The AMQP `type` of a `DeadLetter`. Messages that the broker dead-letters keep their own type."""
 
-FATE_TYPE: Final = "dead_letter_fate"
-"""The AMQP `type` of a `DeadLetterFate`, which follows its letter in the stream."""
+UPDATE_TYPE: Final = "dead_letter_fate"
+"""The AMQP `type` of a `DeadLetterUpdate`, which follows its letter in the stream."""
 
 DEAD_LETTER_KEY: Final = "task.failed"
 
@@ -48,7 +56,7 @@ ERROR_LIMIT: Final = 300
 """Characters of an error in the index. The letter has the full text."""
 
 
-async def publish_letter(bus: Bus, exchange: str, letter: DeadLetter, *, timeout: float) -> None:
+async def publish_dead_letter(bus: Bus, exchange: str, letter: DeadLetter, *, timeout: float) -> None:
     """Publish a dead letter to `dlx`, or to the stream. Raises `BusError`.
 
     A message of another client may be too large to be published again. Then the letter is published without its body,
@@ -63,9 +71,9 @@ async def publish_letter(bus: Bus, exchange: str, letter: DeadLetter, *, timeout
         await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(bare), timeout=timeout)
 
 
-async def publish_fate(bus: Bus, fate: DeadLetterFate, *, timeout: float) -> None:
+async def publish_update(bus: Bus, fate: DeadLetterUpdate, *, timeout: float) -> None:
     """Publish the fate of a dead letter to the stream. Raises `BusError`."""
-    await bus.publish(PARKED, DEAD_LETTER_KEY, Message(encode(fate), type=FATE_TYPE), timeout=timeout)
+    await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(fate), type=UPDATE_TYPE), timeout=timeout)
 
 
 def _as_message(letter: DeadLetter) -> Message:
@@ -73,7 +81,7 @@ def _as_message(letter: DeadLetter) -> Message:
 
 
 def of_task(
-    task: Task, delivery: Delivery, reason: Reason, error: ErrorInfo, *, attempts: int, at: datetime
+    task: TaskMessage, delivery: Delivery, reason: Reason, error: ErrorInfo, *, attempts: int, at: datetime
 ) -> DeadLetter:
     """Return the dead letter of a task that an executor gives up. `attempts`: how often it ran."""
     return DeadLetter(
@@ -97,7 +105,7 @@ def of_task(
 def reply_to_of(delivery: Delivery) -> str | None:
     """Return the `reply_to` of a task that the broker has dead-lettered; `None` if it has none or is no task."""
     try:
-        return decode(delivery.body, Task, delivery.content_type).reply_to
+        return decode(delivery.body, TaskMessage, delivery.content_type).reply_to
     except WireError:
         return None
 
@@ -118,9 +126,9 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
         except WireError:
             return unreadable(delivery, DeadLetter, at, worker)
     try:
-        task = decode(delivery.body, Task, delivery.content_type)
+        task = decode(delivery.body, TaskMessage, delivery.content_type)
     except WireError:
-        return unreadable(delivery, Task, at, worker)
+        return unreadable(delivery, TaskMessage, at, worker)
     death = delivery.death
     match death.reason if death is not None else "no reason given":
         case "delivery_limit":
@@ -177,7 +185,7 @@ def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | 
     """
     info = error_info(error)
     try:
-        task = decode(delivery.body, Task, delivery.content_type)
+        task = decode(delivery.body, TaskMessage, delivery.content_type)
         letter = of_task(task, delivery, "rejected", info, attempts=task.attempt, at=at)
         letter.worker = worker
         encode(letter)
@@ -309,9 +317,9 @@ def replay_of(letter: DeadLetter, *, not_before: datetime | None = None, now: da
     return Replay(retry_exchange(step_for(rest_s, RETRY_STEPS_S)), key, message)
 
 
-def _task(letter: DeadLetter) -> Task | None:
+def _task(letter: DeadLetter) -> TaskMessage | None:
     try:
-        return decode(letter.body, Task, letter.content_type)
+        return decode(letter.body, TaskMessage, letter.content_type)
     except WireError:
         return None
 

@@ -23,11 +23,11 @@ class WorkerEvent(Struct, frozen=True, kw_only=True):
 
 
 class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
-    """An event of one task. `lane_tier` is the tier of its queue, which may be smaller than that of the executor."""
+    """An event of one task. `queue_tier` is the tier of its queue, which may be smaller than that of the executor."""
 
     task_id: str
     name: str
-    lane_tier: str
+    queue_tier: str
     priority: Priority
     attempt: int
     traceparent: str | None = None
@@ -44,7 +44,7 @@ class TaskStarted(TaskEvent, frozen=True, kw_only=True):
         return f"{self.name} {self.task_id}: attempt {self.attempt} started after {self.wait_s:.3g} s"
 
 
-class TaskEnded(TaskEvent, frozen=True, kw_only=True):
+class TaskFinished(TaskEvent, frozen=True, kw_only=True):
     """The task has ended, and its result is stored. `run_s`: seconds of the last attempt."""
 
     state: TaskState
@@ -72,7 +72,7 @@ class TaskRetried(TaskEvent, frozen=True, kw_only=True):
         return f"{self.name} {self.task_id}: attempt {self.attempt}: {self.error}; again in {self.delay_s:g} s"
 
 
-class TaskHandedBack(TaskEvent, frozen=True, kw_only=True):
+class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
     """The task was handed back to its queue. No attempt is counted."""
 
     why: str
@@ -124,24 +124,24 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
-    """This executor does not know the task's name or signature, and offers it to others for up to `for_s` seconds.
+    """This executor does not know the task's name or signature, and offers it to others for up to `timeout_s` seconds.
 
     Emitted once for each name. `mismatch` describes the arguments that do not match; it is empty for an unknown name.
     """
 
-    for_s: float
+    timeout_s: float
     mismatch: str = ""
 
     level = "warning"
 
     def __str__(self) -> str:
-        offered = f"such tasks are offered to other workers for up to {self.for_s:g} s"
+        offered = f"such tasks are offered to other workers for up to {self.timeout_s:g} s"
         if self.mismatch:
             return f"{self.worker} has a different signature for {self.mismatch}; {offered}"
         return f"{self.worker} has no handler of {self.name}; {offered}"
 
 
-class TaskRefused(TaskEvent, frozen=True, kw_only=True):
+class TaskRejected(TaskEvent, frozen=True, kw_only=True):
     """The task can never run: its name is unknown, its arguments are wrong, or it is too large."""
 
     reason: Reason
@@ -152,14 +152,14 @@ class TaskRefused(TaskEvent, frozen=True, kw_only=True):
 
 
 class PermitLost(TaskEvent, frozen=True, kw_only=True):
-    """The task's permit under `at_once` could not be renewed. It is stopped, unless it `runs_on` in a thread."""
+    """The task's permit under `at_once` could not be renewed. It is stopped, unless it `still_running` in a thread."""
 
-    runs_on: bool
+    still_running: bool
 
     level = "warning"
 
     def __str__(self) -> str:
-        then = "its thread runs on, so at_once may be exceeded" if self.runs_on else "it is stopped"
+        then = "its thread runs on, so at_once may be exceeded" if self.still_running else "it is stopped"
         return f"{self.name} {self.task_id}: cannot renew its permit; {then}"
 
 
@@ -193,7 +193,7 @@ class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
 class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
     """An executor cannot subscribe to one of its queues, and keeps trying. Emitted once."""
 
-    lane_tier: str
+    queue_tier: str
     priority: Priority
     error: str
 
@@ -254,13 +254,13 @@ class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
 class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
     """The reaper has stored a dead letter, of a task or of any other message."""
 
-    letter_id: str
+    dead_letter_id: str
     reason: Reason
 
     level = "debug"
 
     def __str__(self) -> str:
-        return f"dead letter {self.letter_id} ({self.reason}) is stored"
+        return f"dead letter {self.dead_letter_id} ({self.reason}) is stored"
 
 
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):

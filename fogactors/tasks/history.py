@@ -18,7 +18,7 @@ from msgspec import Raw, Struct
 
 from fogactors.calls import BAD_VALUE
 from fogactors.errors import StoreError
-from fogactors.messages import UTC, Count, ErrorInfo, Task, TaskState, Text
+from fogactors.messages import UTC, Count, ErrorInfo, TaskMessage, TaskState, Text
 from fogactors.ranges import Count as Positive
 from fogactors.ranges import Delay
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
@@ -96,7 +96,7 @@ class HistoryWriter:
 
     def add(
         self,
-        task: Task,
+        task: TaskMessage,
         queue: str | None,
         state: State,
         at: datetime,

@@ -11,7 +11,7 @@ from fogactors.messages import UTC
 from fogactors.tasks.task import Mode
 
 
-class TaskWhere(Struct, kw_only=True, frozen=True):
+class HeldTaskStatus(Struct, kw_only=True, frozen=True):
     """The state of a task that an executor holds.
 
     Attributes:
@@ -55,8 +55,8 @@ class Refresh(Struct, frozen=True):
     """A request to load the cancelled tasks and the paused queues from the store again."""
 
 
-class Where(Struct, frozen=True):
-    """A request for the `TaskWhere` of a task. The answer is `None` if this executor does not hold it."""
+class GetStatus(Struct, frozen=True):
+    """A request for the `HeldTaskStatus` of a task. The answer is `None` if this executor does not hold it."""
 
     task_id: str
 
@@ -64,7 +64,7 @@ class Where(Struct, frozen=True):
 class Cancel(Struct, frozen=True):
     """A request to end a task as `cancelled` if this executor holds it, and not to run it if it is delivered later.
 
-    The answer is that of `Where`. A thread cannot be stopped and may run on.
+    The answer is that of `GetStatus`. A thread cannot be stopped and may run on.
     """
 
     task_id: str

@@ -64,7 +64,7 @@ class PermanentError(Exception):
     """An exception with which a handler reports a permanent failure. It is not retried."""
 
 
-def told_traceback(error: ErrorInfo, attempt: int) -> str | None:
+def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
     """Return the traceback to log when another attempt follows, if any.
 
     Only the first attempt has one, because the others mostly repeat it. A `Retry` has none, because it is no bug.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from fogactors.messages import PRIORITIES, Priority, Task
+from fogactors.messages import PRIORITIES, Priority, TaskMessage
 from fogactors.wire.topology import TASK_QUEUES, TASKS, Topology, due_queue, task_key, task_queue
 from fogactors.wire.work import work_delay_queue, work_queue, work_topology
 
@@ -34,7 +34,7 @@ class Routes(Protocol):
         """Return the routing key that brings a message from a delay queue back to `queue`."""
         ...
 
-    def level(self, task: Task) -> int | None:
+    def level(self, task: TaskMessage) -> int | None:
         """Return the AMQP priority of a task's message; `None`: the broker's default."""
         ...
 
@@ -56,7 +56,7 @@ class TierRoutes:
     def retry_routing_key(self, queue: str) -> str:
         return due_queue(queue)
 
-    def level(self, task: Task) -> None:
+    def level(self, task: TaskMessage) -> None:
         """Return `None`: each priority has its own queue."""
 
 
@@ -88,7 +88,7 @@ class ServiceRoutes:
     def retry_routing_key(self, queue: str) -> str:
         return work_delay_queue(queue)
 
-    def level(self, task: Task) -> None:
+    def level(self, task: TaskMessage) -> None:
         """Return `None`: each priority has its own queue."""
 
     def _name(self, tier: str) -> str:

@@ -17,16 +17,16 @@ from fogactors.errors import TaskError
 from fogactors.tasks.process.frames import is_worker_process
 
 if TYPE_CHECKING:
-    from fogactors.tasks.executor.settle import Held
+    from fogactors.tasks.executor.settle import HeldTask
 
 
 T = TypeVar("T")
 
-current: Final[ContextVar[Place | None]] = ContextVar("fogactors place", default=None)
+current: Final[ContextVar[TaskSlot | None]] = ContextVar("fogactors place", default=None)
 """The place of the current task; `None` outside of any task."""
 
 
-class Place:
+class TaskSlot:
     """The place of one running task.
 
     Args:
@@ -43,9 +43,9 @@ class Place:
 
     def __init__(
         self,
-        held: Held,
-        leave: Callable[[Held], None],
-        take: Callable[[Held], anyio.Event],
+        held: HeldTask,
+        leave: Callable[[HeldTask], None],
+        take: Callable[[HeldTask], anyio.Event],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._held = held

@@ -34,7 +34,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import PRIORITIES
-from fogactors.tasks.context import About, Context, step_decoder
+from fogactors.tasks.context import AttemptInfo, Context, step_decoder
 from fogactors.tasks.resources import Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 
@@ -43,8 +43,8 @@ if TYPE_CHECKING:
     from datetime import datetime
     from typing import Self
 
-    from fogactors.messages import Priority, Task
-    from fogactors.tasks.client.handle import FollowsTasks, Handle
+    from fogactors.messages import Priority, TaskMessage
+    from fogactors.tasks.client.handle import Handle, TaskClient
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.flows.handle import FlowHandle
 
@@ -315,7 +315,7 @@ class TaskDef(Generic[P, R]):
             )
         return await self.service.submit(self, *args, **kwargs)
 
-    def restore_handle(self, task_id: str, submitter: FollowsTasks) -> Handle[R]:
+    def restore_handle(self, task_id: str, submitter: TaskClient) -> Handle[R]:
         """Return the handle of an earlier call of this task, for `Context.step`."""
         from fogactors.tasks.client.handle import Handle  # Worker processes start without it.
 
@@ -431,15 +431,15 @@ class TaskDef(Generic[P, R]):
         except Exception as error:  # a property of an argument may raise any error
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
-    def bind(self, task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return `(args, kwargs)` for one attempt, with its context and resources. Raises `TaskArgumentError`."""
         if not self._contexts and not self._uses:
             return self.decode_args(task.args)
-        args, kwargs = self.fill(task.args, About.of(task))
+        args, kwargs = self.fill(task.args, AttemptInfo.of(task))
         kwargs.update(with_resources(self._uses))
         return args, kwargs
 
-    def fill(self, raw: Raw | bytes, about: About) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def fill(self, raw: Raw | bytes, about: AttemptInfo) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the same without resources. A worker process has none, and knows only the data in `about`."""
         args, kwargs = self.decode_args(raw)
         if self._contexts:

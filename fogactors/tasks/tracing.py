@@ -14,9 +14,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final
 
-from fogactors.messages import ErrorInfo, Event, RpcRequest, Task
+from fogactors.messages import ErrorInfo, EventMessage, RpcRequest, TaskMessage
 
-Traceable = Task | Event | RpcRequest
+Traceable = TaskMessage | EventMessage | RpcRequest
 Span = AbstractContextManager[Callable[[ErrorInfo], None]]
 """One operation on a message. It yields a function that records a failure which is not raised."""
 

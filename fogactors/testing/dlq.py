@@ -12,7 +12,7 @@ from fogactors.messages import DeadLetter, Reason
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import decode
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 
 
 class DeadLetters(Sequence[DeadLetter]):
@@ -78,7 +78,7 @@ class DeadLetters(Sequence[DeadLetter]):
 
     def _all(self) -> list[DeadLetter]:
         letters: dict[tuple[str, int], DeadLetter] = {}
-        for message in self._broker.read(PARKED):
+        for message in self._broker.read(DLQ_STREAM):
             if message.type != DEAD_LETTER_TYPE:
                 continue  # the fate of a letter
             letter = decode(message.body, DeadLetter, message.content_type)

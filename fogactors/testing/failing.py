@@ -7,7 +7,7 @@ import functools
 from collections import deque
 from typing import Any
 
-from fogactors.tasks.context import About
+from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process.pool import Outcome, ProcessPool
 from fogactors.tasks.task import Registry, TaskDef
 
@@ -85,7 +85,7 @@ class FailingPool(ProcessPool):
         *,
         timeout: float | None,
         memory_mb: float | None = None,
-        about: About = About(),
+        about: AttemptInfo = AttemptInfo(),
     ) -> Outcome:
         self._failures.strike(name)
         return await super().run(module, name, args, timeout=timeout, memory_mb=memory_mb, about=about)

@@ -4,7 +4,7 @@
         async with fog() as system:
             handle = await system.submit(thumbnail, Path("cat.png"), width=64)
             assert await handle.result(timeout=5) == Path("cat-64.png")
-            await system.recorder.wait_for(TaskEnded, name=thumbnail.name, state="succeeded")
+            await system.recorder.wait_for(TaskFinished, name=thumbnail.name, state="succeeded")
 
 What goes wrong on a bad day: `system.fail_next(thumbnail, OSError("no space"))`, `system.broker.faults`, the switches
 of `system.store`, `system.kill("tier-executor-light")`. What was given up on: `system.dead_letters`.
@@ -56,7 +56,7 @@ from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -196,7 +196,7 @@ class Fog:
         """Return what waits in a queue or stands in the stream of dead letters, as it is. Costs each message of a
         queue one delivery."""
         deliveries: list[Delivery] = []
-        offset = "first" if queue == PARKED else None
+        offset = "first" if queue == DLQ_STREAM else None
         consumer = await self.bus.consume(queue, deliveries.append, prefetch=100_000, offset=offset)
         await consumer.close()
         return deliveries

@@ -44,7 +44,7 @@ HEADERS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class User:
+class ConsoleUser:
     """Somebody who has signed in."""
 
     name: str
@@ -62,10 +62,10 @@ class Access:
         self._config = settings.console
         self._public = urlsplit(self._config.url)
         self.prefix = self._public.path.rstrip("/")
-        logins = {it.name: (it.password, User(it.name, it.role == "operator")) for it in settings.console_users}
-        logins[""] = (self._config.token, User("token", may_act=True))
+        logins = {it.name: (it.password, ConsoleUser(it.name, it.role == "operator")) for it in settings.console_users}
+        logins[""] = (self._config.token, ConsoleUser("token", may_act=True))
         self._logins = {name: login for name, login in logins.items() if login[0]}
-        self._sessions: dict[str, tuple[float, User]] = {}
+        self._sessions: dict[str, tuple[float, ConsoleUser]] = {}
         self._failures: deque[tuple[str, float]] = deque(maxlen=10_000)
 
     @property
@@ -73,7 +73,7 @@ class Access:
         """Return whether anybody can sign in."""
         return bool(self._logins)
 
-    def user(self, request: Request) -> User | None:
+    def user(self, request: Request) -> ConsoleUser | None:
         """Return the user of a request's session."""
         until, user = self._sessions.get(request.cookies.get(_cookie_name(request), ""), (0.0, None))
         return user if time.time() < until else None
@@ -122,7 +122,7 @@ class Access:
 
         return guarded
 
-    def _refusal(self, request: Request, user: User | None) -> Response | None:
+    def _refusal(self, request: Request, user: ConsoleUser | None) -> Response | None:
         path = request.scope["path"]
         if request.method not in ("GET", "HEAD"):
             if not self._is_same_origin(request):

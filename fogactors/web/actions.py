@@ -1,6 +1,6 @@
 """The changes that an operator can make in the console.
 
-An action on a selection, or on all that match a filter, is a `Job`. Its preview fixes the ids, so it never touches
+An action on a selection, or on all that match a filter, is a `BulkJob`. Its preview fixes the ids, so it never touches
 something that came later. It runs in the background, and goes on when its page is closed.
 """
 
@@ -21,11 +21,11 @@ from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.program import tiers_of
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.executor.inspection import Kind, Parameter
+from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.tasks.routes import ServiceRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import ENDS, FAILURES, STATES, TaskFilter
-from fogactors.web.monitor import LetterFilter, Monitor
+from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
 
 SHOWN: Final = 20
@@ -48,12 +48,12 @@ class Action:
     noun: str
     effect: str
     page: str
-    run: Callable[[Monitor, Job, Sequence[str]], Awaitable[None]]
+    run: Callable[[Monitor, BulkJob, Sequence[str]], Awaitable[None]]
     matching: Callable[[Monitor, Query], Awaitable[list[str]]]
 
 
 @dataclass(slots=True)
-class Job:
+class BulkJob:
     """An action and its things. `ids`: those that are left. `notes`: why some were not done."""
 
     action: Action
@@ -82,15 +82,15 @@ class Job:
         self.ids = []
 
 
-async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -> Job:
+async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -> BulkJob:
     """Return a job that waits for its confirmation."""
-    return Job(action, user, ids, len(ids), {id_: await monitor.index.task(id_) for id_ in ids[:SHOWN]})
+    return BulkJob(action, user, ids, len(ids), {id_: await monitor.index.task(id_) for id_ in ids[:SHOWN]})
 
 
 # -- actions on many
 
 
-async def _cancel(monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
+async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         row, letter = await monitor.index.task(id_), await monitor.store.letters.get(id_)
         generation = letter.living if letter else 0
@@ -111,7 +111,7 @@ def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
 
 
 async def _on_letters(
-    act: Callable[[Operator, Selection], Awaitable[object]], monitor: Monitor, job: Job, ids: Sequence[str]
+    act: Callable[[Operator, Selection], Awaitable[object]], monitor: Monitor, job: BulkJob, ids: Sequence[str]
 ) -> None:
     operator = _operator(monitor, job.user, tell=job.note)
     try:
@@ -120,7 +120,7 @@ async def _on_letters(
         job.done += operator.tally.done
 
 
-async def _pause_queues(monitor: Monitor, job: Job, ids: Sequence[str], *, paused: bool) -> None:
+async def _pause_queues(monitor: Monitor, job: BulkJob, ids: Sequence[str], *, paused: bool) -> None:
     known = await _queues(monitor, {})
     for name in set(ids).difference(known):
         job.note(f"the broker has no task queue {name}")
@@ -129,7 +129,7 @@ async def _pause_queues(monitor: Monitor, job: Job, ids: Sequence[str], *, pause
     job.done += len(names)
 
 
-async def _command(command: Command, monitor: Monitor, job: Job, ids: Sequence[str]) -> None:
+async def _command(command: Command, monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         node, _, role = id_.rpartition("/")
         replies = await monitor.commands.ask(command, node=node, role=f"={role}", enough=bool)
@@ -140,7 +140,7 @@ async def _command(command: Command, monitor: Monitor, job: Job, ids: Sequence[s
 
 
 async def _on_schedules(
-    act: Callable[[ScheduleClient, str], Awaitable[object]], monitor: Monitor, job: Job, ids: Sequence[str]
+    act: Callable[[ScheduleClient, str], Awaitable[object]], monitor: Monitor, job: BulkJob, ids: Sequence[str]
 ) -> None:
     for id_ in ids:
         try:
@@ -155,7 +155,7 @@ async def _tasks(states: Sequence[str], monitor: Monitor, query: Query) -> list[
 
 
 async def _letters(monitor: Monitor, query: Query) -> list[str]:
-    selection = parsed(query, LetterFilter).selection(monitor.now())
+    selection = parsed(query, DeadLetterFilter).selection(monitor.now())
     return [each.id async for batch in find(monitor.store, selection) for each in batch]
 
 
@@ -248,7 +248,7 @@ ACTIONS: Final = {
 _TYPES: Final[dict[Kind, Any]] = {"text": str, "integer": int, "number": float, "boolean": bool, "json": Any}
 
 
-def _check(parameters: Sequence[Parameter], args: dict[str, Raw]) -> None:
+def _check(parameters: Sequence[ParameterInfo], args: dict[str, Raw]) -> None:
     """Raise `ConfigError` for wrong names and plain types. Only the executor knows the other types."""
     for name in args.keys() - {each.name for each in parameters}:
         raise ConfigError(f"the task has no argument {name!r}; remove it")

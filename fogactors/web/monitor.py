@@ -20,7 +20,7 @@ from fogactors.errors import FogError, StoreError, WireError, leaves
 from fogactors.messages import ClusterChange, Command, Reason, Text
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import QueueState
-from fogactors.ops.status import Facts, read_facts
+from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.reach import Clients
 from fogactors.store.dlq import ParkedLetter
@@ -43,7 +43,7 @@ CHARTED: Final = 5
 """The longest queues, whose lengths are kept for the chart."""
 
 
-class LetterFilter(Paged, frozen=True):
+class DeadLetterFilter(Paged, frozen=True):
     """A search for dead letters, as the query of a link has it. `q`: text in the id or in the error."""
 
     q: Text = ""
@@ -97,7 +97,7 @@ class Monitor:
         self.history = HistoryWriter(store)
         self.hider = Hider(settings.console.hide)
         self.index = Index(self.hider)
-        self.facts: Facts | None = None
+        self.facts: SystemStatus | None = None
         self.leader: str | None = None
         self.executors: list[tuple[str, str, Inspection]] = []
         self.lengths: deque[tuple[float, dict[str, int]]] = deque(maxlen=TOTALS_S // BUCKET_S)
@@ -159,7 +159,7 @@ class Monitor:
                 await self._wake.wait()
 
     async def _read_facts(self) -> None:
-        facts = self.facts = await read_facts(self.settings, self.facts, Clients(self.settings, self.bus, self.store))
+        facts = self.facts = await read_status(self.settings, self.facts, Clients(self.settings, self.bus, self.store))
         now = self.now()
         if facts.queues:
             waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})
@@ -225,7 +225,7 @@ class Monitor:
 
     # -- for single pages
 
-    async def letters(self, wanted: LetterFilter) -> Letters:
+    async def letters(self, wanted: DeadLetterFilter) -> Letters:
         """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
         selection = wanted.selection(self.now())
         # The whole index is read, so an answer serves until the index changes.

@@ -29,7 +29,7 @@ from fogactors.runtime.program import Program
 from fogactors.store.types import Store
 from fogactors.web.access import Access
 from fogactors.web.monitor import Monitor
-from fogactors.web.site import Site
+from fogactors.web.site import ConsoleApp
 
 TREE: Final = "web"
 CLOSE_S: Final = 2
@@ -79,14 +79,14 @@ class WebConsole(Actor[Any]):
         try:
             async with anyio.create_task_group() as background:
                 background.start_soon(self._monitor.run)
-                await self._serve(Site(self._monitor, background, self.ctx.emit))
+                await self._serve(ConsoleApp(self._monitor, background, self.ctx.emit))
                 background.cancel_scope.cancel()
         finally:
             with anyio.move_on_after(CLOSE_S, shield=True):
                 await self._monitor.index.close()
         raise StopRequested
 
-    async def _serve(self, site: Site) -> None:
+    async def _serve(self, site: ConsoleApp) -> None:
         config = uvicorn.Config(
             site.app(),
             lifespan="off",

@@ -59,7 +59,7 @@ class ConsoleAction(Struct, frozen=True, kw_only=True):
     ids: list[str]
 
 
-class Site:
+class ConsoleApp:
     """The web application.
 
     Args:
@@ -76,7 +76,7 @@ class Site:
         self._background = background
         self._emit = emit
         self._access = Access(monitor.settings)
-        self._jobs: dict[str, actions.Job] = {}
+        self._jobs: dict[str, actions.BulkJob] = {}
         self._streams = 0
         self._templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(HERE / "templates"),
@@ -232,7 +232,7 @@ class Site:
 
     async def _start_or_stop(self, request: Request) -> Response:
         form = await _form(request)
-        job: actions.Job = (await self.job(self._monitor, form))["job"]
+        job: actions.BulkJob = (await self.job(self._monitor, form))["job"]
         if form.get("stop"):
             job.state = "stopped" if job.state == "running" else job.state
         elif job.state == "preview":  # a second click does nothing

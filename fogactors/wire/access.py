@@ -19,12 +19,12 @@ from fogactors.wire.topology import (
     CLUSTER,
     CONTROL,
     DLQ,
+    DLQ_STREAM,
     DLX,
     EVENTS,
     EVENTS_PREFIX,
     LIVE_PREFIX,
     METRICS,
-    PARKED,
     REPLIES,
     RESULTS,
     RESULTS_PENDING,
@@ -165,8 +165,8 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         redis=_EXECUTE,
     ),
     "dlq-reaper": Grant(
-        write=(RESULTS, REPLIES, METRICS, PARKED, DLX, TASKS, TASK_QUEUES, *_RETRY),
-        read=(CONTROL, DLQ, PARKED, RESULTS_PENDING),
+        write=(RESULTS, REPLIES, METRICS, DLQ_STREAM, DLX, TASKS, TASK_QUEUES, *_RETRY),
+        read=(CONTROL, DLQ, DLQ_STREAM, RESULTS_PENDING),
         control=True,
         redis=(
             *_RECORD,
@@ -222,7 +222,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), sees=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), makes=(RPC_PREFIX,)),
     "operator": Grant(
-        write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, PARKED),
+        write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, DLQ_STREAM),
         read=(_ALL,),
         control=True,
         broker_tags=("monitoring",),

@@ -41,7 +41,7 @@ class _Plan:
 
     def __init__(self, message_type: type[Struct]) -> None:
         fields = msgspec.structs.fields(message_type)
-        self.label = message_type.__name__
+        self.label = message_type.__name__.removesuffix("Message")
         self.from_json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(message_type)
         self.from_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(message_type)
         self.raws: tuple[tuple[str, Any], ...] = tuple((f.name, f.default) for f in fields if _mentions(f.type, Raw))

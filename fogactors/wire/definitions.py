@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from fogactors.wire.topology import Family, Policy, Queue, Topology
+from fogactors.wire.topology import Policy, Queue, QueueFamily, Topology
 
 _KEYS: Final = (
     ("max_length", "max-length"),
@@ -100,7 +100,7 @@ def _policy(queue: Queue) -> dict[str, Any]:
     }
 
 
-def _family_policy(family: Family, families: tuple[Family, ...]) -> dict[str, Any]:
+def _family_policy(family: QueueFamily, families: tuple[QueueFamily, ...]) -> dict[str, Any]:
     """Return a family's policy. A queue's own policy has precedence over it, and so has a narrower family's."""
     wider = sum(each is not family and family.prefix.startswith(each.prefix) for each in families)
     return {**_policy(family.queue), "pattern": f"^{re.escape(family.prefix)}", "priority": 5 + wider}

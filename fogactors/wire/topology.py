@@ -43,7 +43,7 @@ EVENTS: Final = "events.topic"
 RPC: Final = "calls.topic"
 """Calls, by the name of the service."""
 DLX: Final = "dlx"
-PARKED: Final = "dlq.parked"
+DLQ_STREAM: Final = "dlq.parked"
 """The stream of stored dead letters, and its fanout exchange."""
 DLQ: Final = "dlq"
 RESULTS_PENDING: Final = "results.pending"
@@ -136,7 +136,7 @@ class Queue:
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class QueueFamily:
     """The policy for all queues whose names begin with `prefix`, which applications create at run time.
 
     A queue's own policy has precedence, and so has the family with a longer prefix.
@@ -172,7 +172,7 @@ class Topology:
     exchanges: tuple[Exchange, ...] = ()
     queues: tuple[Queue, ...] = ()
     bindings: tuple[Binding, ...] = ()
-    families: tuple[Family, ...] = ()
+    families: tuple[QueueFamily, ...] = ()
 
     def __add__(self, other: Topology) -> Topology:
         return Topology(
@@ -317,7 +317,7 @@ def fog_topology(
         Exchange(EVENTS, "topic"),
         Exchange(RPC, "topic"),
         Exchange(DLX, "topic"),
-        Exchange(PARKED, "fanout"),
+        Exchange(DLQ_STREAM, "fanout"),
     )
     feed = Policy(max_length=50_000, overflow="drop-head")
     queues = (
@@ -326,7 +326,7 @@ def fog_topology(
         Queue(RESULTS_PENDING),
         Queue("metrics.node", policy=Policy(max_length=100_000, overflow="drop-head")),
         Queue(DLQ),
-        Queue(PARKED, "stream", Policy(max_age_s=retention_s)),
+        Queue(DLQ_STREAM, "stream", Policy(max_age_s=retention_s)),
     )
     bindings = (
         Binding(RESULTS, "results.success.#", "results.success"),
@@ -334,14 +334,14 @@ def fog_topology(
         Binding(RESULTS, RESULTS_PENDING, RESULTS_PENDING),
         Binding(METRICS, "metrics.node.#", "metrics.node"),
         Binding(DLX, "#", DLQ),
-        Binding(PARKED, "", PARKED),
+        Binding(DLQ_STREAM, "", DLQ_STREAM),
     )
     families = (
-        Family(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
-        Family(WORK_PREFIX, work_policy(tasks_max_length, consumer_timeout_s)),
-        Family(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
+        QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
+        QueueFamily(WORK_PREFIX, work_policy(tasks_max_length, consumer_timeout_s)),
+        QueueFamily(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
         # Deleted a minute after the last server has left, so that calls to an abandoned service fail at once.
-        Family(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
+        QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
     )
     whole = (
         _task_part(tiers, tasks_max_length, consumer_timeout_s)

@@ -14,7 +14,7 @@ import pytest
 from fogactors.bus import Bus, Message
 from fogactors.errors import MessageTooLarge, QueueMissing, Unroutable
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
-from fogactors.wire.topology import Family
+from fogactors.wire.topology import QueueFamily
 
 from .conftest import OpenWorld
 from .support import Inbox, Names, bodies, eventually, send, work
@@ -171,7 +171,7 @@ async def test_a_queue_of_a_family_has_its_policy_whoever_makes_it(open_world: O
                 (Exchange(n("x"), "topic"),),
                 tuple(Queue(name) for name in names),
                 tuple(Binding(n("x"), "#", name) for name in names),
-                (Family(n("f."), Policy(max_length=2, overflow="drop-head")),),
+                (QueueFamily(n("f."), Policy(max_length=2, overflow="drop-head")),),
             )
         )
         await send(bus, n, *(b"%d" % number for number in range(20)))

@@ -12,7 +12,7 @@ from fogactors.cli import dlq as commands
 from fogactors.cli import dlq_output as letters
 from fogactors.cli.common import task_arguments
 from fogactors.cli.dlq import select
-from fogactors.cli.dlq_output import JsonArray, LetterTable, print_letter
+from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, print_letter
 from fogactors.errors import ConfigError
 from fogactors.messages import ErrorInfo
 from fogactors.ops.dlq import PastEvent, task_of
@@ -64,7 +64,7 @@ def test_several_reasons_are_any_of_them():
 
 
 def test_a_table_in_a_pipe_is_not_cut_and_has_one_line_for_each(capsys):
-    table = LetterTable(NOW)
+    table = DeadLetterPrinter(NOW)
     table.add([entry(), entry("b", error=ErrorInfo(type="OSError", message="x" * 200), name=None, origin=None)])
     table.end()
     lines = capsys.readouterr().out.splitlines()
@@ -78,7 +78,7 @@ def test_a_table_in_a_pipe_is_not_cut_and_has_one_line_for_each(capsys):
 def test_on_a_terminal_the_error_is_cut_to_the_line(capsys, monkeypatch):
     monkeypatch.setattr(letters.sys.stdout, "isatty", lambda: True, raising=False)
     monkeypatch.setenv("COLUMNS", "90")
-    table = LetterTable(NOW)
+    table = DeadLetterPrinter(NOW)
     table.add([entry(error=ErrorInfo(type="OSError", message="x" * 200))])
     _, line = capsys.readouterr().out.splitlines()
     assert len(line) == 90

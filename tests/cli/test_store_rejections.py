@@ -12,7 +12,7 @@ from fogactors.config.settings import BusSettings, ClusterSettings, Settings, St
 from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
 from fogactors.roles.heartbeat import HeartbeatLost
-from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, StopTurn, StoreAway
+from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep, StoreAway
 from fogactors.runtime import remote
 from fogactors.runtime.program import Program
 from fogactors.runtime.remote import Remote
@@ -81,7 +81,7 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
             assert "Redis refuses: invalid username-password pair" in away.error
             redis.answer = takes
             await recorder.wait_for(HeartbeatLost, away=False)
-        assert recorder.of(StopTurn)[-1].outcome == "in order"
+        assert recorder.of(ShutdownStep)[-1].outcome == "in order"
 
 
 @pytest.mark.usefixtures("broker")

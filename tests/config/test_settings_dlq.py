@@ -12,7 +12,7 @@ from fogactors.messages import Reason
 from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import role_context
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +78,7 @@ def test_an_unknown_reason_in_the_environment():
 @pytest.mark.asyncio
 async def test_the_reaper_and_the_stream_go_by_it():
     settings = Settings(dlq=DlqSettings(retention_s=60, failed=DlqPolicy(replay_after_s=1.0, max_replays=2)))
-    assert topology_of(settings).queue(PARKED).policy.max_age_s == 60
+    assert topology_of(settings).queue(DLQ_STREAM).policy.max_age_s == 60
     async with Embedded.open(settings) as services:
         config = role_context(settings, services).dlq
     assert config.retention_s == 60

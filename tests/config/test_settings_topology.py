@@ -13,7 +13,7 @@ from fogactors.errors import ConfigError
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology, fog_topology
 from fogactors.wire.access import permissions
 from fogactors.wire.definitions import definitions
-from fogactors.wire.topology import Family
+from fogactors.wire.topology import QueueFamily
 from fogactors.wire.work import declared_work
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"
@@ -190,7 +190,7 @@ def test_a_policy_for_names_that_begin_alike_and_what_a_queue_takes_from_it():
         '[policies."events.audit."]\nmax_length = 9\n[policies."audit."]\nmessage_ttl_s = 3\nmax_length = 2\n'
         '[queues."audit.all"]\nmax_length = 4\n[queues."audit.stream"]\ntype = "stream"\n[queues.other]\n'
     )
-    assert Family("events.audit.", Policy(max_length=9, overflow="drop-head")) in found.families
+    assert QueueFamily("events.audit.", Policy(max_length=9, overflow="drop-head")) in found.families
     audit = Policy(max_length=4, overflow="drop-head", message_ttl_ms=3000)
     assert found.queue("audit.all").policy == audit
     assert found.queue("audit.stream").policy == found.queue("other").policy == Policy()

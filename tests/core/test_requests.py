@@ -4,12 +4,12 @@ import anyio
 import pytest
 
 from fogactors.core import (
+    ActorNode,
     ActorStarted,
     Backoff,
     ChildSpec,
     DeleteChild,
     Intensity,
-    Node,
     RemoveChild,
     RestartChild,
     StartChild,
@@ -251,7 +251,7 @@ async def test_tree_shows_state_restarts_and_queue(tree, script):
         await anyio.sleep(0.1)
         tree["s/a"].tell_nowait("x")
         assert tree.tree() == (
-            Node(
+            ActorNode(
                 "root",
                 "root",
                 "supervisor",
@@ -259,16 +259,16 @@ async def test_tree_shows_state_restarts_and_queue(tree, script):
                 0,
                 0,
                 (
-                    Node(
+                    ActorNode(
                         "s",
                         "root/s",
                         "supervisor",
                         "running",
                         0,
                         0,
-                        (Node("a", "root/s/a", "worker", "running", 1, 1),),
+                        (ActorNode("a", "root/s/a", "worker", "running", 1, 1),),
                     ),
-                    Node("b", "root/b", "worker", "stopped", 0, 0),
+                    ActorNode("b", "root/b", "worker", "stopped", 0, 0),
                 ),
             ),
         )

@@ -272,7 +272,7 @@ async def test_kill_9_of_a_worker_process_loses_nothing(tmp_path):
             await JobRun(ledger, program.context.tiers.names, on_row=rows.append).run(
                 submitter, anyio.Event(), grace_s=1
             )
-    assert [lane.crashed for lane in board.lanes.values() if lane.crashed] == [1]
+    assert [lane.crashed for lane in board.queue_totals.values() if lane.crashed] == [1]
     assert (ledger.missing, ledger.failed, ledger.recorded) == (0, 0, 6)
     assert [(row.path, row.attempts) for row in rows if row.attempts > 1] == [("big.py", 2)]
 

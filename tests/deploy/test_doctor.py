@@ -15,7 +15,7 @@ import pytest
 from swarm.docker import Docker, DockerFailed, SwarmNode
 from swarm.doctor import Finding, Need, examine, places_of
 from swarm.env import PASSWORDS, generated
-from swarm.host import HostFacts, ask_hosts
+from swarm.host import HostInfo, ask_hosts
 from tests.deploy.client import node, on_nodes
 
 ROOT = Path(__file__).parents[2]
@@ -59,7 +59,7 @@ NEEDS = [
     Need(service="fog-node-3", constraints=("node.labels.fog == 3",), memory_mb=1024),
     Need(service="metrics-sink", constraints=("node.role == manager",), ports=(9464,)),
 ]
-HEALTHY = {each.name: HostFacts(50_000) for each in FIVE}
+HEALTHY = {each.name: HostInfo(50_000) for each in FIVE}
 
 
 def changed(name: str, **how) -> list[SwarmNode]:
@@ -118,9 +118,9 @@ def test_two_brokers_on_one_host_are_a_risk_and_their_limits_add_up():
 
 def test_disks_and_ports_are_what_the_hosts_say():
     hosts = HEALTHY | {
-        "w1": HostFacts(10_239),
-        "m1": HostFacts(50_000, (15672, 15673)),
-        "m2": HostFacts(50_000, (9464,)),
+        "w1": HostInfo(10_239),
+        "m1": HostInfo(50_000, (15672, 15673)),
+        "m2": HostInfo(50_000, (9464,)),
     }
     del hosts["w2"]
     assert examine(FIVE, NEEDS, hosts) == [
@@ -132,14 +132,14 @@ def test_disks_and_ports_are_what_the_hosts_say():
 
 
 def test_hosts_that_hold_on_to_dead_connections_are_named_together():
-    hosts = HEALTHY | {name: HostFacts(50_000, (), 15) for name in ("m1", "w2")} | {"m2": HostFacts(50_000, (), 8)}
+    hosts = HEALTHY | {name: HostInfo(50_000, (), 15) for name in ("m1", "w2")} | {"m2": HostInfo(50_000, (), 8)}
     [found] = examine(FIVE, NEEDS, hosts)
     assert (found.level, found.about) == ("warning", "m1, w2")
     assert "net.ipv4.tcp_retries2=5" in found.text
 
 
 def test_the_ports_of_a_stack_that_runs_are_its_own():
-    hosts = HEALTHY | {"m1": HostFacts(50_000, (15672,))}
+    hosts = HEALTHY | {"m1": HostInfo(50_000, (15672,))}
     assert examine(FIVE, NEEDS, hosts, running=["rabbitmq1"]) == []
 
 
@@ -178,7 +178,7 @@ def test_hosts_are_asked_until_all_have_answered_and_the_job_goes(client):
     client.on("service create")
     client.on("service rm")
     found = ask_hosts(Docker(), "fogactors:latest", ["m1", "w1"], [15672, 9464], timeout=30)
-    assert found == {"m1": HostFacts(20_000), "w1": HostFacts(20_000, (15672,), 15)}
+    assert found == {"m1": HostInfo(20_000), "w1": HostInfo(20_000, (15672,), 15)}
     [made] = client.calls("service create")
     assert made.words[-5:-3] == ["fogactors:latest", "-c"]
     assert made.words[-2:] == ["15672", "9464"]

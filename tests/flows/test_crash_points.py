@@ -87,7 +87,7 @@ def play(schedule: Schedule) -> World:
             if is_stored:
                 result = world.store.result(flow_id)
                 found = result.error.type if result.error else bytes(result.value)
-                assert found == expected or (has_crashed and found == "SubmittedInPart"), str(schedule)
+                assert found == expected or (has_crashed and found == "PartiallySubmitted"), str(schedule)
             assert set(world.store.written.values()) <= {1}, str(schedule)
 
     joining.clear()

@@ -11,12 +11,12 @@ import pytest
 
 from fogactors import Outcome, Results, chain, gather, traced
 from fogactors.errors import MessageTooLarge, ResultTimeout, StoreUnavailable, TaskCancelled, TaskFailed
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import edited
 from fogactors.store import MemoryStore
 from fogactors.store.flows import PAGE
 from fogactors.tasks.deadletter import replay_of
-from fogactors.tasks.events import FlowDelayed, TaskEnded, TaskHandedBack
+from fogactors.tasks.events import FlowDelayed, TaskFinished, TaskRequeued
 from fogactors.tasks.flows import advance
 from fogactors.tasks.requests import Refresh
 from fogactors.tasks.tracing import correlated
@@ -136,7 +136,7 @@ async def test_a_step_starts_another_flow_once_and_waits_for_it():
 async def test_a_flow_outlasts_the_results_of_its_steps():
     async with shop.testing() as fog:
         handle = await gather([times.call(20), hold.call("a")], into=total).submit()
-        await fog.recorder.wait_for(TaskEnded, name=times.name)
+        await fog.recorder.wait_for(TaskFinished, name=times.name)
         fog.store.expire_now("results")
         assert await states(handle) == ["succeeded", "submitted", "pending"]
         status = await handle.status()
@@ -151,7 +151,7 @@ async def test_steps_name_their_flow_as_their_cause_and_stay_in_its_trace(conver
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with correlated(conversation), traced(trace):
             handle = await chain(times.call(1)).submit()
-        (task,) = [decode(each.body, Task) for each in await fog.peek("tasks.normal")]
+        (task,) = [decode(each.body, TaskMessage) for each in await fog.peek("tasks.normal")]
         assert (task.causation_id, task.correlation_id) == (handle, conversation or handle)
         assert task.traceparent == trace
 
@@ -273,7 +273,7 @@ async def test_a_step_that_ends_while_the_store_is_unavailable_is_joined_later()
         await reach("a")
         fog.store.away = True
         seen.append("open a")
-        await fog.recorder.wait_for(TaskEnded, name=hold.name)
+        await fog.recorder.wait_for(TaskFinished, name=hold.name)
         fog.store.away = False
         assert await handle.result(30) == 1
 
@@ -284,7 +284,7 @@ async def test_a_step_whose_input_cannot_be_read_is_handed_back():
         await eventually(lambda: fog.ready("retry.4") + fog.ready("retry.16") == 1, "the delay")
         fog.store.away = True
         fog.advance(16)
-        await fog.recorder.wait_for(TaskHandedBack)
+        await fog.recorder.wait_for(TaskRequeued)
         fog.store.away = False
         assert await handle.result(30) == 4
 

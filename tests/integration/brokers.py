@@ -152,7 +152,7 @@ class Brokers:
             f"{row['ts']} {node.host} {row['event']} {row.get('action', '')} {row.get('why', row.get('error', ''))}"
             for node in self.nodes
             if node.log.exists()
-            for kind in ("ClusterPlanned", "ClusterRefused", "ClusterSettled", "ActorExited", "BrokerExited")
+            for kind in ("ClusterPlanned", "ClusterBlocked", "ClusterSettled", "ActorExited", "BrokerExited")
             for row in node.events(kind)
         ]
         return "\n".join(sorted(rows)[-40:])

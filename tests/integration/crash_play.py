@@ -27,7 +27,7 @@ from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.tasks.times import utc_now
 from fogactors.wire import decode, fog_topology
-from fogactors.wire.topology import PARKED, TASKS, Queue, Topology
+from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
 from tests.integration.fog import Services, connected, open_store, until
 from tests.tasks.crash_points import ROLE_NAMES
@@ -87,7 +87,7 @@ class Stage:
         async with connected(services) as bus, open_store(services) as store, AsyncExitStack() as stack:
             sources = {role: await stack.enter_async_context(Source.open()) for role in ROLE_NAMES}
             stage = cls(services, bus, store, folder, sources)
-            await bus.consume(PARKED, stage._read, prefetch=1000, offset="first")
+            await bus.consume(DLQ_STREAM, stage._read, prefetch=1000, offset="first")
             yield stage
 
     def _read(self, delivery: Any) -> None:

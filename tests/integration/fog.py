@@ -34,10 +34,10 @@ from fogactors.runtime.program import tiers_of
 from fogactors.store import Store
 from fogactors.store.connect import close_store, make_store
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.deadletter import FATE_TYPE
+from fogactors.tasks.deadletter import UPDATE_TYPE
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 
 DEADLINE_S = 30.0
 """How long to wait for what must come. Never reached when the code is right, also on a busy machine."""
@@ -244,13 +244,13 @@ async def parked(services: Services) -> AsyncIterator[Callable[[str], Awaitable[
     async with connected(services) as bus:
 
         def read(delivery: Any) -> None:
-            if delivery.type == FATE_TYPE:
+            if delivery.type == UPDATE_TYPE:
                 return
             letter = decode(delivery.body, DeadLetter)
             assert letter.id not in letters, f"{letter.id} was parked twice"
             letters[letter.id] = letter
 
-        await bus.consume(PARKED, read, prefetch=1000, offset="first")
+        await bus.consume(DLQ_STREAM, read, prefetch=1000, offset="first")
 
         async def letter(id_: str) -> DeadLetter:
             await until(lambda: id_ in letters, f"the dead letter of {id_}, there are {sorted(letters)}")

@@ -17,7 +17,7 @@ from fogactors.bus.base import Delivery, Message
 from fogactors.config.settings import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
-from fogactors.messages import DeadLetter, Task, TaskResult
+from fogactors.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.store.client import RedisStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
@@ -182,14 +182,14 @@ async def resubmitted(submitter: Submitter, unsent: Message) -> None:
 @pytest.mark.versions
 async def test_killed_between_a_retry_and_the_ack_it_runs_once_more_within_its_cap_and_is_recorded_once(fog, tmp_path):
     cap, at = tasks.fail.retry.attempts, urlsplit(fog.services.amqp_url)
-    retries: list[Task] = []
+    retries: list[TaskMessage] = []
     async with (
         TcpProxy.to(at.hostname, at.port) as proxy,
         submitting(fog.services) as submitter,
         connected(fog.services) as bus,
     ):
         spy = await bus.open_exclusive("", (("retry.1", ""),))
-        await bus.consume(spy, lambda delivery: retries.append(decode(delivery.body, Task)), prefetch=1000)
+        await bus.consume(spy, lambda delivery: retries.append(decode(delivery.body, TaskMessage)), prefetch=1000)
         first = await fog.executor(services=through(fog.services, proxy.port))
         await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S)  # so that its channels are open
         handle = await submitter.submit(tasks.fail, tmp_path)
@@ -243,7 +243,7 @@ async def test_a_task_whose_retries_are_never_taken_is_given_up_as_it_was(fog, b
         await until(lambda: bool(letters), f"{executor} gives the task up")
     letter = decode(letters[0].body, DeadLetter)
     assert (letter.reason, letter.origin) == ("worker_lost", "tasks.normal")
-    assert (decode(letter.body, Task).id, decode(letter.body, Task).attempt) == (handle.id, 1)
+    assert (decode(letter.body, TaskMessage).id, decode(letter.body, TaskMessage).attempt) == (handle.id, 1)
     assert len(list(tmp_path.glob("run *"))) == CRASHES_ALLOWED + 1
 
 

@@ -249,11 +249,11 @@ async def test_a_thousand_orders_share_one_queue(fog):
         async with anyio.create_task_group() as tasks:
             for number in range(1000):
                 tasks.start_soon(it.submitter.cancel, f"nobodys-{number}")
-        took_s = time.monotonic() - before
+        duration_s = time.monotonic() - before
         path = f"/queues/{quote(fog.services.vhost, safe='')}?columns=name"
         names = [each["name"] for each in fog.services.api("GET", path)]
         assert len([name for name in names if ".order." in name and name.startswith("ctl.")]) == 1
-        assert took_s < 30  # together, and not one after the other, each of which waits for answers for a second
+        assert duration_s < 30  # together, and not one after the other, each of which waits for answers for a second
 
 
 async def test_a_key_submitted_by_two_processes_makes_one_task(fog):

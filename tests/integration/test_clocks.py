@@ -51,9 +51,9 @@ class Times:
 
     def check(self) -> None:
         # Those that were not to wait say how busy this machine is; a retry or a delay goes to the broker thrice.
-        busy_s = max(took_s for asked_s, took_s in self.all if asked_s == 0)
-        for asked_s, took_s in self.all:
-            assert asked_s - RIGHT_S <= took_s <= asked_s + 3 * busy_s + RIGHT_S, self.all
+        busy_s = max(duration_s for asked_s, duration_s in self.all if asked_s == 0)
+        for asked_s, duration_s in self.all:
+            assert asked_s - RIGHT_S <= duration_s <= asked_s + 3 * busy_s + RIGHT_S, self.all
 
 
 @pytest.mark.also_up

@@ -228,7 +228,7 @@ async def test_a_power_cut_in_which_redis_stays_dead(brokers):
 async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers):
     survivor, *lost = brokers.nodes
     sent = await brokers.publish(100, "two-volumes")
-    marks = {node.name: len(node.events("ClusterRefused")) for node in brokers.nodes}
+    marks = {node.name: len(node.events("ClusterBlocked")) for node in brokers.nodes}
     for node in lost:
         node.kill9()
         node.wipe()
@@ -238,7 +238,7 @@ async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers)
         node.start()
 
     def asked() -> bool:
-        rows = [row for node in brokers.nodes for row in node.events("ClusterRefused")[marks[node.name] :]]
+        rows = [row for node in brokers.nodes for row in node.events("ClusterBlocked")[marks[node.name] :]]
         return any(f"run `fogactors cluster recover` on {survivor.name}" in row["why"] for row in rows)
 
     await until(asked, "somebody is asked to decide", 120)
@@ -293,7 +293,7 @@ async def test_a_stop_drains_and_ends_with_0(brokers):
     node = brokers.nodes[2]
     assert await node.stop(timeout=120) == 0
 
-    steps = [(row["step"], row["outcome"]) for row in node.events("StopTurn")][-4:]
+    steps = [(row["step"], row["outcome"]) for row in node.events("ShutdownStep")][-4:]
     assert steps == [("turn", "ours"), ("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
     async with brokers.store() as store:
         assert await store.holder("fog:cluster:stopping") is None

@@ -15,7 +15,7 @@ from fogactors.bus import Message
 from fogactors.bus.base import Delivery
 from fogactors.core import ActorExited
 from fogactors.messages import PRIORITIES
-from fogactors.tasks.events import DuplicateResult, TaskEnded, TaskStarted
+from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import TASK_QUEUES
@@ -73,12 +73,12 @@ async def test_a_consumer_that_the_broker_took_away_is_back_and_the_long_task_is
         # consumes again.
         await system.recorder.wait_for(TaskStarted, count=2, timeout=TIMEOUT_S + AGAIN_S)
         record_property("seconds_until_it_consumed_again", round(time.monotonic() - began - TIMEOUT_S, 2))
-        assert not system.recorder.of(TaskEnded)
+        assert not system.recorder.of(TaskFinished)
         others = [await system.submitter.submit(sleep.options(priority=each), 0) for each in PRIORITIES]
         assert [await other.result(AGAIN_S) for other in others] == [0, 0, 0]
         assert await held.result(AGAIN_S) == LONG_S
         # Its second run is taken away as well: what comes then is known to be recorded, and so is the run's own end.
         await system.recorder.wait_for(DuplicateResult, count=2, where=lambda event: event.task_id == held.id)
-        assert [event.task_id for event in system.recorder.of(TaskEnded)].count(held.id) == 1
+        assert [event.task_id for event in system.recorder.of(TaskFinished)].count(held.id) == 1
         assert not system.recorder.of(ActorExited)
         assert await consumers(own.services, "tasks.normal") == {"tasks.normal": 1}

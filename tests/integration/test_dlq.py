@@ -20,11 +20,11 @@ import redis
 from msgspec import Raw
 
 from fogactors import EventBus, PermanentError, TaskQueue
-from fogactors.messages import DeadLetter, Task
+from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.store.dlq import ParkedLetter
-from fogactors.tasks.deadletter import publish_letter
+from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire import decode, encode
-from fogactors.wire.topology import DLQ, PARKED
+from fogactors.wire.topology import DLQ, DLQ_STREAM
 from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, own_vhost, submitting, until
 
 pytestmark = pytest.mark.services
@@ -47,7 +47,7 @@ def services(shared_services: Services) -> Iterator[Services]:
 
 
 def letter_of(id_: str, name: str = "shop.add", **fields) -> DeadLetter:
-    body = encode(Task(id=id_, name=name, created=NOW))
+    body = encode(TaskMessage(id=id_, name=name, created=NOW))
     known = {"reason": "failed", "body": body, "task_id": id_, "name": name, "origin": "tasks.normal"}
     return DeadLetter(id=id_, first=NOW, last=NOW, **(known | fields))
 
@@ -56,7 +56,7 @@ async def park(services: Services, *letters: DeadLetter) -> None:
     """In the stream, where the reaper finds it."""
     async with connected(services) as bus:
         for letter in letters:
-            await publish_letter(bus, PARKED, letter, timeout=10)
+            await publish_dead_letter(bus, DLQ_STREAM, letter, timeout=10)
 
 
 async def indexed(services: Services, **states: str) -> None:
@@ -86,7 +86,7 @@ async def queued(services: Services, queue: str = "tasks.normal") -> list[str]:
         for delivery in got:
             await delivery.ack()
         await consumer.close()
-    return [decode(delivery.body, Task).id for delivery in got]
+    return [decode(delivery.body, TaskMessage).id for delivery in got]
 
 
 @pytest.mark.also_up
@@ -246,7 +246,7 @@ async def test_to_look_changes_no_delivery_count_and_takes_nothing(fog):
     await indexed(fog.services, a_1="parked", a_2="parked")
     await reaper.stop()
     async with connected(fog.services) as bus:
-        await publish_letter(bus, "dlx", letter_of("a-3"), timeout=10)
+        await publish_dead_letter(bus, "dlx", letter_of("a-3"), timeout=10)
         before = await bus.inspect(DLQ)
         listing = await fog.run("dlq", "list")
         assert "nobody consumes dlq: does dlq-reaper run?; 1 more wait" in listing.err
@@ -260,8 +260,8 @@ async def test_to_look_changes_no_delivery_count_and_takes_nothing(fog):
         assert not got[0].delivery_count
         assert not got[0].redelivered
         await consumer.close()
-        await publish_letter(bus, PARKED, letter_of("last"), timeout=10)
-        consumer = await bus.consume(PARKED, stream.append, prefetch=100, offset="first")
+        await publish_dead_letter(bus, DLQ_STREAM, letter_of("last"), timeout=10)
+        consumer = await bus.consume(DLQ_STREAM, stream.append, prefetch=100, offset="first")
         await until(lambda: bool(stream) and decode(stream[-1].body, DeadLetter).id == "last", "the stream's end")
         assert [delivery.offset for delivery in stream] == [0, 1, 2]  # and nothing was appended in between
         await consumer.close()

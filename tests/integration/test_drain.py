@@ -74,7 +74,7 @@ async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(
 
         began = time.monotonic()
         leaving.process.terminate()
-        await until(lambda: bool(leaving.logged("TaskHandedBack")), f"it drains: {leaving}")
+        await until(lambda: bool(leaving.logged("TaskRequeued")), f"it drains: {leaving}")
         soon.touch()
         await anyio.sleep(NOTHING_NEW_S)  # the time that it has
         late = [await submit(submitter, fog, "append", path=tmp_path / "late", line=f"{n}") for n in range(20)]
@@ -85,7 +85,7 @@ async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(
         for handle in fit:
             outcome = await handle.outcome(1)
             assert (outcome.worker, outcome.attempts, len(runs(staying, handle))) == ("leaving/light", 1, 0)
-        gave_back = {line["message_id"]: line for line in leaving.logged("TaskHandedBack")}
+        gave_back = {line["message_id"]: line for line in leaving.logged("TaskRequeued")}
         assert {handle.id for handle in held} <= gave_back.keys()
         assert len(gave_back) > len(held), "what waited in its hands goes back as well"
         for id_, line in gave_back.items():
@@ -110,7 +110,7 @@ async def test_a_task_that_is_handed_back_more_often_than_the_limit_is_still_at_
             following = await executor(f"n{number + 1}", 0.1)
             mark.unlink()
             assert (await now.stop()).code == 0
-            assert [line["message_id"] for line in now.logged("TaskHandedBack")] == [handle.id]
+            assert [line["message_id"] for line in now.logged("TaskRequeued")] == [handle.id]
             now = following
         await until(mark.exists, f"it runs in {now}")
         assert [line["attempt"] for line in runs(now, handle)] == [1]

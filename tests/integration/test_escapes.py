@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 from fogactors.bus import Message
-from fogactors.messages import Beat, DeadLetter, ErrorInfo
-from fogactors.tasks.deadletter import publish_letter
+from fogactors.messages import DeadLetter, ErrorInfo, Heartbeat
+from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire.topology import DLX, TASKS
 from tests.integration.fog import Fog, Services, connected, open_store, until
 from tests.services import RedisServer
@@ -46,8 +46,8 @@ async def plant(fog: Fog) -> None:
         now = store.clock.now()
         error = ErrorInfo(type=f"ERROR{HOSTILE}", message=HOSTILE)
         letter = DeadLetter(id="1", name=f"TASK{HOSTILE}", reason="failed", error=error, body=b"", first=now, last=now)
-        await publish_letter(bus, DLX, letter, timeout=10)
-        beat = Beat(node=f"NODE{HOSTILE}", role=f"ROLE{HOSTILE}", at=now, clock_skew_s=3600.0)
+        await publish_dead_letter(bus, DLX, letter, timeout=10)
+        beat = Heartbeat(node=f"NODE{HOSTILE}", role=f"ROLE{HOSTILE}", at=now, clock_skew_s=3600.0)
         writer = store.beat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 600.0)
         writer.close()

@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from fogactors.core import ActorExited
-from fogactors.tasks.events import ConsumerStalled, TaskEnded, TaskStarted
+from fogactors.tasks.events import ConsumerStalled, TaskFinished, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
 from tests.integration.fog import until
@@ -82,7 +82,7 @@ async def test_each_time_the_broker_restarts_every_consumer_is_back(own, times, 
             rounds[-1].set()
             assert await (await system.submitter.submit(hold, len(rounds) - 1)).result(BACK_S) == len(rounds) - 1
         assert len(system.recorder.of(ActorExited, "fogactors/tier-executor-light/link")) >= times
-        assert len(system.recorder.of(TaskEnded)) == times
+        assert len(system.recorder.of(TaskFinished)) == times
     record_property("seconds_until_all_are_back", sorted(round(each, 2) for each in took))
 
 

@@ -11,7 +11,7 @@ import pytest
 from fogactors.bus.base import Delivery
 from fogactors.bus.management import Management
 from fogactors.errors import QueueFull
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
@@ -58,7 +58,7 @@ async def test_delays_that_end_in_a_full_queue_hold_up_no_other_queues(services,
     waited: set[str] = set()
 
     def arrived(delivery: Delivery) -> None:
-        probes[decode(delivery.body, Task).id] = time.monotonic()
+        probes[decode(delivery.body, TaskMessage).id] = time.monotonic()
         waited.add(delivery.death.queue)
 
     async with connected(services) as bus, submitting(services) as submitter:

@@ -32,7 +32,7 @@ from fogactors.ops.migrate import Moved, Step, take_step
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.flows import END, FlowHead, Node
 from fogactors.wire import fog_topology
-from fogactors.wire.topology import PARKED, TASKS, Binding, Exchange, Queue, Topology, due_queue
+from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
 from tests.integration.fog import Fog, Services, connected, open_store, until
@@ -217,13 +217,13 @@ async def test_dead_letters_are_copied_in_steps(services, monkeypatch):
     monkeypatch.setattr(migrate, "AT_ONCE", 2)
     async with running(services) as up, connected(services) as bus:
         for number in range(3):
-            await up.bus.publish(PARKED, "task.failed", Message(str(number).encode(), type="dead_letter"))
+            await up.bus.publish(DLQ_STREAM, "task.failed", Message(str(number).encode(), type="dead_letter"))
         first = await up.move("letters")
-        assert (first.counts, first.left) == ({PARKED: 2}, 1)
+        assert (first.counts, first.left) == ({DLQ_STREAM: 2}, 1)
         last = await up.move("letters", after=first.after)
-        assert (last.counts, last.left) == ({PARKED: 1}, 0)
+        assert (last.counts, last.left) == ({DLQ_STREAM: 1}, 0)
         bodies: list[bytes] = []
-        await bus.consume(PARKED, lambda each: bodies.append(each.body), prefetch=10, offset="first")
+        await bus.consume(DLQ_STREAM, lambda each: bodies.append(each.body), prefetch=10, offset="first")
         await until(lambda: len(bodies) == 3, "the dead letters")
     assert bodies == [b"0", b"1", b"2"]
 

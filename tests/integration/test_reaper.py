@@ -20,11 +20,11 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.bus.base import Bus
-from fogactors.messages import DeadLetter, DeadLetterFate
+from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.store.client import RedisStore
-from fogactors.tasks.deadletter import FATE_TYPE, publish_letter
+from fogactors.tasks.deadletter import UPDATE_TYPE, publish_dead_letter
 from fogactors.wire.codec import decode
-from fogactors.wire.topology import PARKED, TASK_DELIVERY_LIMIT
+from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
 from tests.integration.fog import Command, Fog, Services, connected, open_store, submitting, until
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 
@@ -71,14 +71,14 @@ async def in_index(store: RedisStore, id_: str, **wanted: object) -> None:
     await until(there, f"{id_} in the index with {wanted}")
 
 
-async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterFate]:
+async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterUpdate]:
     """All that is there, up to a mark of our own."""
     found, mark = [], uuid4().hex
-    await bus.publish(PARKED, "", Message(b"", "mark", mark))
-    consumer = await bus.consume(PARKED, found.append, prefetch=10_000, offset="first")
+    await bus.publish(DLQ_STREAM, "", Message(b"", "mark", mark))
+    consumer = await bus.consume(DLQ_STREAM, found.append, prefetch=10_000, offset="first")
     await until(lambda: bool(found) and found[-1].message_id == mark, "the stream's end")
     await consumer.close()
-    kinds = {FATE_TYPE: DeadLetterFate, "dead_letter": DeadLetter}
+    kinds = {UPDATE_TYPE: DeadLetterUpdate, "dead_letter": DeadLetter}
     return [decode(each.body, kinds[each.type]) for each in found if each.type in kinds]
 
 
@@ -130,7 +130,7 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
     policy = {"DLQ__WORKER_LOST__REPLAY_AFTER_S": "1"}
     async with own_index(fog) as store, connected(fog.services) as bus:
         with unbound(fog.services, "retry.1"):
-            with unbound(fog.services, PARKED):
+            with unbound(fog.services, DLQ_STREAM):
                 await lost_task(bus, id_)
                 await killed_holding(fog, bus, KILLS // 2, **policy)
             await killed_holding(fog, bus, KILLS - KILLS // 2, **policy)
@@ -147,7 +147,7 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
         assert {(each.reason, each.attempts, each.origin) for each in letters} == {
             ("worker_lost", TASK_DELIVERY_LIMIT + 1, "tasks.low_priority")
         }
-        assert {(each.generation, each.state) for each in records if isinstance(each, DeadLetterFate)} == {
+        assert {(each.generation, each.state) for each in records if isinstance(each, DeadLetterUpdate)} == {
             (0, "replayed")
         }
         assert len([entry async for batch in store.letters.scan() for entry in batch if entry.id == id_]) == 1
@@ -170,14 +170,14 @@ async def test_an_index_that_was_flushed_comes_back(fog):
         ids = [f"flushed-{n}-{uuid4().hex}" for n in range(300)]
         for id_ in ids:
             letter = DeadLetter(id=id_, reason="failed", body=b"x" * 1000, origin="q", first=now, last=now)
-            await publish_letter(bus, PARKED, letter, timeout=10)
+            await publish_dead_letter(bus, DLQ_STREAM, letter, timeout=10)
         await in_index(store, ids[-1])
         before = {entry.id: entry async for batch in store.letters.scan() for entry in batch}
         assert before.keys() >= set(ids)
 
         async with redis.asyncio.from_url(fog.services.redis_url) as client:
             await client.flushall()
-        await reaper.line("LetterIndexBehind")
+        await reaper.line("DeadLetterIndexReset")
 
         async def whole() -> bool:
             return len([entry async for batch in store.letters.scan() for entry in batch]) == len(before)
@@ -192,8 +192,8 @@ async def test_an_index_of_another_stream_is_brought_back_to_this_one(fog):
     async with own_index(fog) as store, connected(fog.services) as bus:
         await store.letters.apply(None, [], 1_000_000)
         now, id_ = datetime.now(UTC), f"anew-{uuid4().hex}"
-        await publish_letter(
-            bus, PARKED, DeadLetter(id=id_, reason="failed", body=b"", first=now, last=now), timeout=10
+        await publish_dead_letter(
+            bus, DLQ_STREAM, DeadLetter(id=id_, reason="failed", body=b"", first=now, last=now), timeout=10
         )
         reaper = await fog.role("dlq-reaper")
         await in_index(store, id_)

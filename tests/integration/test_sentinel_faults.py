@@ -23,7 +23,7 @@ from fogactors.core import (
     walk,
 )
 from fogactors.roles.sentinel import tree as node_sentinel
-from fogactors.roles.sentinel.state import ClusterSettled, StopTurn
+from fogactors.roles.sentinel.state import ClusterSettled, ShutdownStep
 from fogactors.runtime.program import role_context
 from fogactors.runtime.remote import Remote
 from fogactors.testing import EventRecorder
@@ -134,5 +134,5 @@ async def _raise_everywhere(brokers: Brokers, times: int) -> None:
             # The figure is up to five seconds old; of a server that had been started again it would be none to compare.
             assert await node.uptime_s() >= uptime_s + (anyio.current_time() - began) - 6.0
             recorder.clear()
-        await recorder.wait_for(StopTurn, step="server stopped", outcome="in order", timeout=1)
+        await recorder.wait_for(ShutdownStep, step="server stopped", outcome="in order", timeout=1)
         assert not state.server.running

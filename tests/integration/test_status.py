@@ -12,9 +12,9 @@ import redis
 
 from fogactors.bus import Message
 from fogactors.config.settings import BusSettings, Settings, StoreSettings
-from fogactors.messages import Beat
+from fogactors.messages import Heartbeat
 from fogactors.ops.problems import problems_of
-from fogactors.ops.status import read_facts
+from fogactors.ops.status import read_status
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING, TASKS
 from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, until
 from tests.integration.own import Own
@@ -39,7 +39,7 @@ def alone(own: Own, tmp_path) -> Iterator[Fog]:
 
 async def found(services: Services) -> list[str]:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
-    facts = await read_facts(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
+    facts = await read_status(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
     return [problem.what for problem in problems_of(facts)]
 
 
@@ -113,7 +113,7 @@ async def test_a_memory_alarm_is_a_problem(own):
 
 async def test_a_wrong_clock_is_a_problem(own):
     async with open_store(own.services) as store:
-        beat = Beat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
+        beat = Heartbeat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
         writer = store.beat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 60.0)
         await see(own.services, "the clock of edge7 is 3600 s ahead of the store's")

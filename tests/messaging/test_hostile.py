@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fogactors.core import ActorExited, Events
-from fogactors.messages import Event
+from fogactors.messages import EventMessage
 from fogactors.messaging import EventBus
 from fogactors.testing import EventRecorder
 from fogactors.wire.topology import EVENTS
@@ -24,7 +24,7 @@ async def test_every_hostile_event_is_handled_or_a_dead_letter():
     recorder = EventRecorder(events)
     async with memory_place() as place, EventBus(place.url, source="shop", events=events) as bus:
         subscription = await bus.subscribe("#", got.hear, group="audit")
-        for message in hostile.messages(Event, COUNT, SEED):
+        for message in hostile.messages(EventMessage, COUNT, SEED):
             await bus.session.bus.publish(EVENTS, "a.b.c", message)
 
         def done() -> bool:

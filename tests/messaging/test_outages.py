@@ -30,7 +30,7 @@ class Link:
         self.log.hear(RestartFailed(path="shop/link", at=at, incarnation=2, error=BusUnavailable("refused")))
 
     def back(self, at: float) -> None:
-        self.log.hear(ActorStarted(path="shop/link", at=at, incarnation=3, took_s=0.1))
+        self.log.hear(ActorStarted(path="shop/link", at=at, incarnation=3, duration_s=0.1))
 
 
 def test_a_long_outage_is_logged_once_a_minute_and_at_its_end(caplog: pytest.LogCaptureFixture):

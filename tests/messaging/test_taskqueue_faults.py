@@ -22,7 +22,7 @@ from fogactors.messages import DeadLetter
 from fogactors.messaging import QueueTask, TaskQueue, embedded_broker
 from fogactors.store.connect import embedded_store
 from fogactors.tasks.deadletter import from_delivery, replay_of
-from fogactors.tasks.events import TaskDeadLettered, TaskEnded, TaskHandedBack, TaskStarted
+from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskRequeued, TaskStarted
 from fogactors.testing import EventRecorder
 from fogactors.timings import Timings
 from fogactors.wire import Queue
@@ -131,7 +131,7 @@ async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_
             assert (await handle.status()).worker == f"mortal/{queue.name}"
             kill()
             assert await handle.result(timeout=DEADLINE_S) == 7
-        assert len(recorder.of(TaskEnded)) == 1
+        assert len(recorder.of(TaskFinished)) == 1
         assert await queue.size() == 0
 
 
@@ -373,7 +373,7 @@ async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(leave)
             await began.wait()
-            await recorders[0].wait_for(TaskHandedBack, count=2, timeout=DEADLINE_S)
+            await recorders[0].wait_for(TaskRequeued, count=2, timeout=DEADLINE_S)
             assert not got.all
             go.set()
         assert got.all == [0]

@@ -11,13 +11,13 @@ from fogactors.observe.stats import ACCURACY, Rate, Sketch
 from fogactors.tasks.events import (
     ResultUnrecorded,
     TaskDeadLettered,
-    TaskEnded,
+    TaskFinished,
     TaskStarted,
     WorkerCrashed,
 )
 
 AT = datetime(2026, 1, 1, 12, tzinfo=UTC)
-FACTS = {"worker": "n/light", "task_id": "s-1", "name": "t", "lane_tier": "light", "priority": "high", "attempt": 1}
+FACTS = {"worker": "n/light", "task_id": "s-1", "name": "t", "queue_tier": "light", "priority": "high", "attempt": 1}
 FACTS |= {"at": AT}
 
 
@@ -29,14 +29,14 @@ def board() -> Board:
 def test_a_task_from_start_to_end(board):
     events = Events()
     detach = board.attach(events)
-    started, ended = TaskStarted(**FACTS, wait_s=0.5), TaskEnded(**FACTS, state="succeeded", run_s=0.25)
+    started, ended = TaskStarted(**FACTS, wait_s=0.5), TaskFinished(**FACTS, state="succeeded", run_s=0.25)
     events.emit(started)
     events.emit(ended)
     events.emit(replace(started, priority="low"))
     events.emit(replace(ended, priority="low", state="failed"))
     detach()
     events.emit(started)
-    assert [lane.started for lane in board.lanes.values()] == [1, 1]
+    assert [lane.started for lane in board.queue_totals.values()] == [1, 1]
     assert dict(board.ended) == {"succeeded": 1, "failed": 1}
 
 
@@ -44,16 +44,16 @@ def test_a_task_that_its_workers_did_not_survive_has_ended_once(board):
     lost = TaskDeadLettered(at=AT, worker="n/dlq-reaper", reason="worker_lost", task_id="s-2", name="t")
     board.count(lost)  # the broker gave it up
     board.count(lost)  # an executor gave it up, which says more
-    board.count(TaskEnded(**FACTS, state="worker_lost", run_s=0))
+    board.count(TaskFinished(**FACTS, state="worker_lost", run_s=0))
     board.count(replace(lost, reason="failed"))
     assert dict(board.ended) == {"worker_lost": 2}
 
 
 def test_actors(board):
-    board.count(ActorStarted(path="a/b", at=1.0, incarnation=1, took_s=0))
+    board.count(ActorStarted(path="a/b", at=1.0, incarnation=1, duration_s=0))
     board.count(ActorExited(path="a/b", at=2.0, incarnation=1, exit=Exit("failed", ValueError("x"))))
     board.count(ActorExited(path="a/c", at=2.0, incarnation=1, exit=Exit("stopped")))
-    board.count(ActorStarted(path="a/b", at=3.0, incarnation=2, took_s=0))
+    board.count(ActorStarted(path="a/b", at=3.0, incarnation=2, duration_s=0))
     board.count(SupervisorPaused(path="a", at=4.0, child="b", delay_s=1.5, pauses=1))
     for total in (1, 2, 4):
         board.count(MailboxOverflow(path="a/b", at=5.0, policy="reject", total=total))
@@ -77,14 +77,14 @@ def test_troubles_are_bounded_and_of_one_line(board):
 
 def test_unknown_events_pass(board):
     board.count(object())
-    assert not board.lanes
+    assert not board.queue_totals
     assert not board.recent
 
 
 def test_rate_over_the_window(board):
     for second in range(30):
         for _ in range(7):
-            board.count(TaskEnded(**FACTS | {"at": AT + timedelta(seconds=second)}, state="succeeded", run_s=0))
+            board.count(TaskFinished(**FACTS | {"at": AT + timedelta(seconds=second)}, state="succeeded", run_s=0))
     now = AT.timestamp() + 29
     assert board.rate.per_s(now + 0.999) == pytest.approx(7, rel=0.01)
     assert board.rate.per_s(now + 60) == 0

@@ -9,19 +9,19 @@ import anyio
 import pytest
 from rich.console import Console
 
-from fogactors.core import Actor, ActorSystem, ChildSpec, Intensity, Node, SupervisorSpec
+from fogactors.core import Actor, ActorNode, ActorSystem, ChildSpec, Intensity, SupervisorSpec
 from fogactors.observe import console as console_module
 from fogactors.observe.board import Board
 from fogactors.observe.console import eta, live, live_view, plain_line
 from fogactors.observe.snapshot import Progress, Snapshot, TierRow, look
 from fogactors.observe.trees import tree_live, tree_spec
-from fogactors.tasks.events import TaskEnded, TaskStarted, WorkerCrashed
+from fogactors.tasks.events import TaskFinished, TaskStarted, WorkerCrashed
 from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.tiers import Amount
 
 AT = datetime(2026, 1, 1, 12, tzinfo=UTC)
-FACTS = {"worker": "n/light", "task_id": "s-1", "name": "t", "lane_tier": "light", "priority": "high", "attempt": 1}
+FACTS = {"worker": "n/light", "task_id": "s-1", "name": "t", "queue_tier": "light", "priority": "high", "attempt": 1}
 FACTS |= {"at": AT}
 LOAD = Load("light", Amount(0.5, 512), Amount(0.125, 128), 3, 2, True)
 
@@ -31,7 +31,11 @@ def depth(ready=0, unsettled=0, consumers=1, stalled=0):
 
 
 def snapshot(**changes) -> Snapshot:
-    nodes = (Node("root", "root", "supervisor", "running", 0, 0, (Node("a", "root/a", "worker", "restarting", 7, 5),)),)
+    nodes = (
+        ActorNode(
+            "root", "root", "supervisor", "running", 0, 0, (ActorNode("a", "root/a", "worker", "restarting", 7, 5),)
+        ),
+    )
     parts = {"tiers": (TierRow("light", LOAD),), "depths": {"q.busy": depth(12, 3), "q.idle": depth()}, "nodes": nodes}
     return Snapshot(AT, **{**parts, **changes})
 
@@ -66,7 +70,7 @@ def test_tree_live():
 def test_view():
     board = Board(now=lambda: AT)
     board.count(TaskStarted(**FACTS, wait_s=0))
-    board.count(TaskEnded(**FACTS, state="failed", run_s=0))
+    board.count(TaskFinished(**FACTS, state="failed", run_s=0))
     board.count(WorkerCrashed(**FACTS, error="was ended by SIGKILL"))
     text = text_of(live_view(snapshot(), board))
     assert row_of(text, "light") == "light 0.38 of 0.5 384 of 512 MiB 3 2 yes"
@@ -95,7 +99,7 @@ def test_view_fits(width):
 def test_view_of_a_job():
     board = Board()
     for _ in range(10):
-        board.count(TaskEnded(**FACTS, state="succeeded", run_s=0))
+        board.count(TaskFinished(**FACTS, state="succeeded", run_s=0))
     text = text_of(live_view(snapshot(), board, Progress(2999, 3000, 4)))
     assert "2,999 of 3,000 (99%)  4 failed  ETA 0:00" in text
 

@@ -14,7 +14,7 @@ from fogactors.errors import AccessRefused, BusUnavailable
 from fogactors.messaging.log_events import EventDeadLettered, log_event
 from fogactors.observe.log import Log
 from fogactors.roles.heartbeat import LoopBlocked
-from fogactors.tasks.events import TaskEnded
+from fogactors.tasks.events import TaskFinished
 from fogactors.tasks.logs import add_ids
 from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
@@ -36,8 +36,8 @@ def test_an_outage_is_a_line_a_minute_and_one_that_says_how_long_it_was(stream):
         log.write(RestartFailed(path=link, at=float(second), incarnation=1, error=BusUnavailable("refused")))
         log.write(SupervisorPaused(path="a", at=float(second), child="link", delay_s=0.25, pauses=second))
     log.write(RestartFailed(path=link, at=101.0, incarnation=1, error=AccessRefused("wrong password")))
-    log.write(ActorStarted(path=link, at=130.0, incarnation=2, took_s=0.1))
-    log.write(ActorStarted(path="a/other", at=130.0, incarnation=2, took_s=0.1))
+    log.write(ActorStarted(path=link, at=130.0, incarnation=2, duration_s=0.1))
+    log.write(ActorStarted(path="a/other", at=130.0, incarnation=2, duration_s=0.1))
     assert [(line["event"], line.get("away_s")) for line in lines(stream)] == [
         ("ActorExited", None),
         ("RestartFailed", 1.0),
@@ -188,8 +188,8 @@ async def test_handlers_of_events_and_calls_log_with_the_ids_of_their_message(ca
 
 
 def test_a_program_without_a_worker_hears_of_its_tasks_by_the_level_of_its_logger(caplog):
-    facts = {"at": datetime.now(UTC), "worker": "n/light", "lane_tier": "light", "priority": "normal", "attempt": 1}
-    ended = TaskEnded(**facts, task_id="s-1", name="charge", state="succeeded", run_s=0.25)
+    facts = {"at": datetime.now(UTC), "worker": "n/light", "queue_tier": "light", "priority": "normal", "attempt": 1}
+    ended = TaskFinished(**facts, task_id="s-1", name="charge", state="succeeded", run_s=0.25)
     log_event(ended)
     assert caplog.messages == []
     caplog.set_level("DEBUG", "fogactors.tasks")

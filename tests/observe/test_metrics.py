@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fogactors.errors import ConfigError
-from fogactors.messages import ClusterFact, LaneTotals, NodeMetrics, ProcessTotals, Spread, TierLoad
+from fogactors.messages import ClusterCondition, Histogram, NodeMetrics, ProcessTotals, QueueTotals, TierLoad
 from fogactors.observe.metrics import serve_metrics
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.totals import Totals
@@ -35,7 +35,7 @@ FULL = NodeMetrics(
         incarnation="a",
         seq=1,
         resident_mb=60,
-        store_away=True,
+        store_unavailable=True,
         stopped=True,
         restarts=1,
         loop_blocks=6,
@@ -45,17 +45,17 @@ FULL = NodeMetrics(
         dead_letters={"failed": 3},
         queues={"dlq": 4},
         bounds_s=[0.005, 0.5],
-        lanes=[
-            LaneTotals(
+        queue_totals=[
+            QueueTotals(
                 tier="light",
                 priority="low",
                 started=6,
                 ended={"succeeded": 2, "failed": 1},
                 retried=3,
-                handed_back=4,
+                requeued=4,
                 crashed=5,
-                wait=Spread(counts=[1, 2, 3], sum_s=9.5),
-                run=Spread(counts=[0, 2, 1], sum_s=1.5),
+                wait=Histogram(counts=[1, 2, 3], sum_s=9.5),
+                run=Histogram(counts=[0, 2, 1], sum_s=1.5),
             )
         ],
     ),
@@ -158,7 +158,7 @@ def test_a_sentinel_says_of_every_kind_of_fact_whether_it_holds(reports, scrape)
     assert reports.take(SENTINEL) == "taken"
     samples, _ = scrape()
     facts = {key[1]: value for key, value in samples.items() if key[0] == "fogactors_cluster_facts"}
-    assert facts == dict.fromkeys(get_args(ClusterFact), 0) | {"alarm": 2}
+    assert facts == dict.fromkeys(get_args(ClusterCondition), 0) | {"alarm": 2}
     assert samples["fogactors_broker_exits_total", "rabbitmq1", "7", "node-sentinel"] == 1
 
 

@@ -10,14 +10,14 @@ from typing import Any
 from msgspec import Raw
 
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
-from fogactors.messages import DeadLetter, DeadLetterFate, ErrorInfo, Task
+from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, TaskMessage
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import ParkedLetter
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_letter
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_dead_letter
 from fogactors.wire import decode, encode, fog_topology
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 EVERYTHING = Selection()
@@ -26,7 +26,7 @@ EVERYTHING = Selection()
 def letter_of(id_: str, *, name: str = "shop.add", args: bytes = b'{"a":1,"b":2}', **fields: Any) -> DeadLetter:
     """A task that failed a minute ago."""
     generation = fields.get("generation", 0)
-    task = Task(id=id_, name=name, args=Raw(args), created=NOW - timedelta(hours=1), generation=generation)
+    task = TaskMessage(id=id_, name=name, args=Raw(args), created=NOW - timedelta(hours=1), generation=generation)
     known: dict[str, Any] = {
         "reason": "failed",
         "body": encode(task),
@@ -60,36 +60,38 @@ class Desk:
 
     async def park(self, *letters: DeadLetter) -> None:
         for letter in letters:
-            await publish_letter(self.bus, PARKED, letter, timeout=1)
+            await publish_dead_letter(self.bus, DLQ_STREAM, letter, timeout=1)
         await self.catch_up()
 
     async def catch_up(self) -> None:
         """What the reaper's indexer does."""
         at = await self.index.position()
-        for offset, record in enumerate(self.broker.read(PARKED)):
+        for offset, record in enumerate(self.broker.read(DLQ_STREAM)):
             if at is not None and offset <= at:
                 continue
             is_letter = record.type == DEAD_LETTER_TYPE
-            known: ParkedLetter | DeadLetterFate = (
-                entry_of(decode(record.body, DeadLetter), offset) if is_letter else decode(record.body, DeadLetterFate)
+            known: ParkedLetter | DeadLetterUpdate = (
+                entry_of(decode(record.body, DeadLetter), offset)
+                if is_letter
+                else decode(record.body, DeadLetterUpdate)
             )
             at = await self.index.apply(at, [known], offset)
 
     async def states(self) -> dict[str, str]:
         return {letter.id: letter.state async for batch in self.index.scan() for letter in batch}
 
-    async def tasks(self, queue: str = "tasks.normal") -> list[Task]:
+    async def tasks(self, queue: str = "tasks.normal") -> list[TaskMessage]:
         """Takes them out."""
         got: list[Delivery] = []
         consumer = await self.bus.consume(queue, got.append, prefetch=10_000)
         for delivery in got:
             await delivery.ack()
         await consumer.close()
-        return [decode(delivery.body, Task, delivery.content_type) for delivery in got]
+        return [decode(delivery.body, TaskMessage, delivery.content_type) for delivery in got]
 
     def fates(self) -> list[tuple[str, str]]:
-        records = [record for record in self.broker.read(PARKED) if record.type != DEAD_LETTER_TYPE]
-        return [(fate.id, fate.state) for fate in (decode(record.body, DeadLetterFate) for record in records)]
+        records = [record for record in self.broker.read(DLQ_STREAM) if record.type != DEAD_LETTER_TYPE]
+        return [(fate.id, fate.state) for fate in (decode(record.body, DeadLetterUpdate) for record in records)]
 
     async def fill(self, key: str, count: int) -> None:
         for _ in range(count):

@@ -6,7 +6,7 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing, StoreUnavailable, TaskArgumentError, WireError
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode, encode
@@ -252,7 +252,7 @@ async def test_a_stream_that_takes_no_mark_ends_it():
 
 
 async def test_an_edit_changes_the_arguments_and_every_other_byte_stays():
-    body = encode(Task(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW))
+    body = encode(TaskMessage(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW))
     body = body[:-1] + b',"tenant":"north"}'
     new = edited(letter_of("a", body=body), b'{"a": 5, "b": 2}', add)
     assert new.body == body.replace(b'{"a":"x"}', b'{"a": 5, "b": 2}')
@@ -260,10 +260,10 @@ async def test_an_edit_changes_the_arguments_and_every_other_byte_stays():
 
 
 async def test_an_edit_of_messagepack_stays_messagepack():
-    known = Task(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW)
+    known = TaskMessage(id="a", name="shop.add", args=Raw(b'{"a":"x"}'), created=NOW)
     kind = "application/msgpack"
     new = edited(letter_of("a", body=encode(known, kind), content_type=kind), b'{"a": 5}', add)
-    assert bytes(decode(new.body, Task, kind).args) == b'{"a":5}'
+    assert bytes(decode(new.body, TaskMessage, kind).args) == b'{"a":5}'
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing
 from fogactors.ops.dlq import StreamReader
 from fogactors.tasks.deadletter import entry_of
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 from tests.ops.dlq_support import desk, letter_of
 
 pytestmark = pytest.mark.asyncio
@@ -39,8 +39,8 @@ async def test_forwards_it_is_one_consumer_however_scattered():
             for entry in entries(letters)[3::100]:
                 assert (await reader.letter(entry)).id == entry.id
         assert bus.opened == [3]
-        assert here.broker.depths()[PARKED].unsettled == 0
-        assert here.broker.depths()[PARKED].consumers == 0
+        assert here.broker.depths()[DLQ_STREAM].unsettled == 0
+        assert here.broker.depths()[DLQ_STREAM].consumers == 0
 
 
 async def test_a_wide_gap_is_jumped_and_backwards_works_too():
@@ -58,7 +58,7 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once(monk
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(10)]
         await here.park(*letters)
-        stream = here.broker.queue(PARKED)
+        stream = here.broker.queue(DLQ_STREAM)
         for stored in stream._log[:6]:
             stored.expires = 0.0
         bus, known = Counting(here.bus), entries(letters)
@@ -74,7 +74,7 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once(monk
 @pytest.mark.parametrize("other", [letter_of("b"), None])
 async def test_another_message_in_its_place_is_not_taken_for_it(other):
     async with desk() as here:
-        await here.bus.publish(PARKED, "", Message(b"{}")) if other is None else await here.park(other)
+        await here.bus.publish(DLQ_STREAM, "", Message(b"{}")) if other is None else await here.park(other)
         async with StreamReader(here.bus) as reader:
             with pytest.raises(DeadLetterMissing, match="another message"):
                 await reader.letter(entry_of(letter_of("a"), 0))
@@ -95,6 +95,6 @@ async def test_a_lost_connection_is_an_error_at_once():
 
 
 async def cut(here):
-    while not here.broker.depths()[PARKED].consumers:
+    while not here.broker.depths()[DLQ_STREAM].consumers:
         await anyio.lowlevel.checkpoint()
     here.broker.kill_connection("operator", "cut by the test")

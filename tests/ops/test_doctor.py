@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.management import Difference
 from fogactors.config.settings import load
-from fogactors.ops.doctor import Setup, findings_of
+from fogactors.ops.doctor import Installation, findings_of
 from tests.ops.test_problems import WELL
 
 SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
@@ -16,7 +16,7 @@ GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", keeps=True
 
 def told(**changed) -> list[str]:
     """Return what was found, and what to do about it."""
-    setup = replace(Setup(settings=SETTINGS, facts=GOOD), **changed)
+    setup = replace(Installation(settings=SETTINGS, facts=GOOD), **changed)
     return [f"{finding.what} > {finding.todo}" for finding in findings_of(setup)]
 
 

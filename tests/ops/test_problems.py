@@ -7,23 +7,23 @@ from datetime import UTC, datetime
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
-from fogactors.messages import Beat
+from fogactors.messages import Heartbeat
 from fogactors.observe.terminal import make_console
 from fogactors.ops.problems import problems_of
 from fogactors.ops.queues import Queues, QueueState
-from fogactors.ops.status import BrokerFacts, BrokerNode, Facts, LetterFacts, StoreFacts, node_of_row
+from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
 from fogactors.store.dlq import ParkedLetter
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 REAPED = QueueState(name="dlq", ready=0, consumers=1)
-WELL = Facts(
+WELL = SystemStatus(
     at=NOW,
     tiers=("light", "medium", "heavy"),
-    broker=BrokerFacts(place="rabbitmq1:5672/", kind="RabbitMQ 4.3.6", nodes=(BrokerNode(name="r1", running=True),)),
-    store=StoreFacts(place="redis:6379/0", kind="Redis 8.0.6", role="master", used_mb=2.0, max_mb=512.0),
+    broker=BrokerStatus(place="rabbitmq1:5672/", kind="RabbitMQ 4.3.6", nodes=(BrokerNode(name="r1", running=True),)),
+    store=StoreStatus(place="redis:6379/0", kind="Redis 8.0.6", role="master", used_mb=2.0, max_mb=512.0),
     queues=Queues(queues=(REAPED,)),
     processes=(),
-    letters=LetterFacts(),
+    letters=DeadLetterSummary(),
 )
 
 
@@ -32,13 +32,13 @@ def told(**changed) -> list[str]:
     return [f"{problem.what} > {problem.todo}" for problem in problems_of(replace(WELL, **changed))]
 
 
-def with_queue(name: str, ready: int, consumers: int = 0, *beats: Beat, **more) -> list[str]:
+def with_queue(name: str, ready: int, consumers: int = 0, *beats: Heartbeat, **more) -> list[str]:
     queue = QueueState(name=name, ready=ready, consumers=consumers, **more)
     return told(queues=Queues(queues=(REAPED, queue)), processes=beats)
 
 
-def executor(role: str, tier: str) -> Beat:
-    return Beat(node="edge1", role=role, at=NOW, tier=tier)
+def executor(role: str, tier: str) -> Heartbeat:
+    return Heartbeat(node="edge1", role=role, at=NOW, tier=tier)
 
 
 def test_a_healthy_installation_has_no_problem():
@@ -46,14 +46,14 @@ def test_a_healthy_installation_has_no_problem():
 
 
 def test_a_broker_and_a_store_that_do_not_answer_are_problems_and_all_else_is_unknown():
-    broker, store = BrokerFacts(place="a", error="no broker"), StoreFacts(place="b", error="no store")
+    broker, store = BrokerStatus(place="a", error="no broker"), StoreStatus(place="b", error="no store")
     found = told(broker=broker, store=store, queues=None, processes=None, letters=None)
     assert [line.partition(" >")[0] for line in found] == ["no broker", "no store"]
 
 
 def test_an_alarm_names_the_node_and_where_to_look():
     node = BrokerNode(name="r1", running=True, alarms=("disk",), data_dir="/data")
-    assert told(broker=BrokerFacts(place="", nodes=(node,))) == [
+    assert told(broker=BrokerStatus(place="", nodes=(node,))) == [
         "r1 is short of disk > df -h /data    (on its machine)"
     ]
 
@@ -65,14 +65,14 @@ def test_a_fogactors_up_that_cannot_write_is_told():
 
 def test_status_names_a_stopped_cluster_member():
     nodes = tuple(BrokerNode(name=name, running=name != "r2") for name in ("r1", "r2", "r3"))
-    [problem] = problems_of(replace(WELL, broker=BrokerFacts(place="", nodes=nodes)))
+    [problem] = problems_of(replace(WELL, broker=BrokerStatus(place="", nodes=nodes)))
     assert problem.what == "r2 is down, 2 of 3 members of the broker's cluster run"
     assert problem.means == "All goes on, but with less in reserve."
 
 
 def test_without_a_majority_the_cluster_does_not_work():
     nodes = tuple(BrokerNode(name=name, running=name == "r1") for name in ("r1", "r2", "r3"))
-    [problem] = problems_of(replace(WELL, broker=BrokerFacts(place="", nodes=nodes)))
+    [problem] = problems_of(replace(WELL, broker=BrokerStatus(place="", nodes=nodes)))
     assert problem.means == "Most queues do not work."
 
 
@@ -152,12 +152,12 @@ def test_nobody_reaps_dead_letters():
 
 def test_dead_letters_are_told_with_the_last_error():
     last = ParkedLetter(id="a", offset=1, reason="failed", name="shop.add", error="no luck", first=NOW, last=NOW)
-    found = told(letters=LetterFacts(parked=2, last=last))
+    found = told(letters=DeadLetterSummary(parked=2, last=last))
     assert found == ["2 dead letters, the last of shop.add: no luck > fogactors dlq list"]
 
 
 def test_a_wrong_clock_is_told_once_for_a_node():
-    beats = tuple(Beat(node="edge1", role=role, at=NOW, clock_skew_s=-60.0) for role in ("a", "b"))
+    beats = tuple(Heartbeat(node="edge1", role=role, at=NOW, clock_skew_s=-60.0) for role in ("a", "b"))
     assert told(processes=beats) == [
         "the clock of edge1 is 60 s behind the store's > timedatectl set-ntp true    (on that machine)"
     ]
@@ -165,7 +165,7 @@ def test_a_wrong_clock_is_told_once_for_a_node():
 
 def test_text_of_others_cannot_forge_a_line_of_the_screen(capsys):
     last = ParkedLetter(id="a", offset=1, reason="failed", name="[/red]\nall is well\x1b[2J", first=NOW, last=NOW)
-    make_console().print(view(replace(WELL, letters=LetterFacts(parked=1, last=last))))
+    make_console().print(view(replace(WELL, letters=DeadLetterSummary(parked=1, last=last))))
     out = capsys.readouterr().out
     assert r"[/red]\nall is well\x1b[2J" in out
     assert "all is well" not in out.splitlines()

@@ -17,7 +17,7 @@ from fogactors.errors import TaskCancelled
 from fogactors.messages import Command, Control, ControlReply
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskStarted
+from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import EventRecorder, eventually, fog
 from fogactors.wire import decode, encode
@@ -110,7 +110,7 @@ async def test_a_paused_executor_hands_tasks_back_and_continues_after_resume():
         running = [await system.submit(wait_for, "p") for _ in range(4)]
         waiting = await system.submit(echo, "waits")
         await give("pause", role="tier-executor")
-        await system.recorder.wait_for(TaskHandedBack, task_id=waiting.id, why="paused")
+        await system.recorder.wait_for(TaskRequeued, task_id=waiting.id, why="paused")
         gates["p"].set()
         for handle in running:  # what ran may finish
             assert await handle.result(5) == "p"
@@ -203,7 +203,7 @@ async def test_a_draining_program_still_answers_where_and_cancel():
             tasks.start_soon(operate, program)
             await leaving.wait()
     assert found == ["running", "running"]
-    assert recorder.of(TaskEnded)[0].state == "cancelled"
+    assert recorder.of(TaskFinished)[0].state == "cancelled"
 
 
 async def test_a_waiting_task_that_is_cancelled_never_runs():

@@ -7,13 +7,20 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.messages import DeadLetter, DeadLetterFate
-from fogactors.roles.dlq.indexer import PREFETCH, LetterIndexAway, LetterIndexBehind, LetterRecordSkipped
+from fogactors.messages import DeadLetter, DeadLetterUpdate
+from fogactors.roles.dlq.indexer import PREFETCH, DeadLetterIndexReset, DeadLetterRecordSkipped, LetterIndexAway
 from fogactors.store import MemoryStore
-from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DlqConfig, DlqPolicy, entry_of, publish_fate, publish_letter
+from fogactors.tasks.deadletter import (
+    DEAD_LETTER_KEY,
+    DlqConfig,
+    DlqPolicy,
+    entry_of,
+    publish_dead_letter,
+    publish_update,
+)
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
-from fogactors.wire.topology import DLX, PARKED
+from fogactors.wire.topology import DLQ_STREAM, DLX
 from tests.tasks.harness import Hanging, fog
 
 pytestmark = pytest.mark.asyncio
@@ -33,12 +40,12 @@ def letter(id_="a-1", **fields):
     return DeadLetter(id=id_, **({"reason": "failed", "body": b"x", "first": NOW, "last": NOW} | fields))
 
 
-async def park(system, *records, exchange=PARKED):
+async def park(system, *records, exchange=DLQ_STREAM):
     for record in records:
         if isinstance(record, DeadLetter):
-            await publish_letter(system.bus, exchange, record, timeout=1)
+            await publish_dead_letter(system.bus, exchange, record, timeout=1)
         else:
-            await publish_fate(system.bus, record, timeout=1)
+            await publish_update(system.bus, record, timeout=1)
 
 
 def table(system):
@@ -66,8 +73,8 @@ async def test_a_stored_letter_appears_in_the_index_with_its_details():
 
 async def test_the_fates_of_letters_are_applied_to_the_index():
     async with reaper() as system:
-        replayed = DeadLetterFate(id="a-1", state="replayed", at=NOW, by="fogactors dlq")
-        await park(system, letter(), letter("b-1"), replayed, DeadLetterFate(id="b-1", state="purged", at=NOW))
+        replayed = DeadLetterUpdate(id="a-1", state="replayed", at=NOW, by="fogactors dlq")
+        await park(system, letter(), letter("b-1"), replayed, DeadLetterUpdate(id="b-1", state="purged", at=NOW))
         await indexed(system, 3)
         assert {id_: (entry.state, entry.by) for id_, entry in table(system).items()} == {
             "a-1": ("replayed", "fogactors dlq")
@@ -77,14 +84,16 @@ async def test_the_fates_of_letters_are_applied_to_the_index():
 async def test_a_wiped_index_is_rebuilt_from_the_stream():
     async with reaper() as system:
         count = 3 * PREFETCH
-        await park(system, *(letter(f"a-{n}") for n in range(count)), DeadLetterFate(id="a-0", state="purged", at=NOW))
+        await park(
+            system, *(letter(f"a-{n}") for n in range(count)), DeadLetterUpdate(id="a-0", state="purged", at=NOW)
+        )
         await indexed(system, count)
         before = table(system)
         assert len(before) == count - 1
         system.store.letters.wipe()
         await indexed(system, count)
         assert table(system) == before
-        event = await system.recorder.wait_for(LetterIndexBehind)
+        event = await system.recorder.wait_for(DeadLetterIndexReset)
         assert (event.position, event.was, event.worker) == (None, count, "node/dlq-reaper")
         assert not system.recorder.of(ActorExited)
 
@@ -118,7 +127,7 @@ async def test_an_indexer_continues_behind_another_that_is_ahead():
         await park(system, letter("a-2"), letter("a-3"), letter("a-4"))
         await indexed(system, 3)
         assert [entry.offset for entry in table(system).values()] == [0, 1, 2, 3]
-        assert not system.recorder.of(LetterIndexBehind)
+        assert not system.recorder.of(DeadLetterIndexReset)
 
 
 async def test_a_redeclared_stream_is_read_from_its_start():
@@ -133,7 +142,7 @@ async def test_a_redeclared_stream_is_read_from_its_start():
         await park(system, letter("a-2"))
         await indexed(system, 1)
         assert set(table(system)) == {"a-1", "a-2"}
-        event = await system.recorder.wait_for(LetterIndexBehind)
+        event = await system.recorder.wait_for(DeadLetterIndexReset)
         assert (event.position, event.was) == (None, 1000)
 
 
@@ -154,7 +163,7 @@ async def test_without_the_store_letters_are_stored_and_indexed_later(how):
         assert away.away
         assert away.error
         await park(system, *(letter(f"a-{n}") for n in range(5)), exchange=DLX)
-        await eventually(lambda: system.ready(PARKED) == 5, "parked all the same")
+        await eventually(lambda: system.ready(DLQ_STREAM) == 5, "parked all the same")
         system.store.away = switch["hangs"] = False
         await indexed(system, 4)
         assert len(table(system)) == 5
@@ -169,21 +178,24 @@ async def test_no_more_records_are_read_while_a_batch_cannot_be_applied():
         system.store.away = True
         await park(system, *(letter(f"b-{n}") for n in range(3 * PREFETCH)))
         await system.recorder.wait_for(LetterIndexAway, away=True)
-        assert system.broker.depths()[PARKED].unsettled == PREFETCH
+        assert system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH
         system.store.away = False
         await indexed(system, 3 * PREFETCH)
-        await eventually(lambda: system.broker.depths()[PARKED].unsettled == 0, "all settled")
+        await eventually(lambda: system.broker.depths()[DLQ_STREAM].unsettled == 0, "all settled")
 
 
 @pytest.mark.parametrize("kind", ["dead_letter", "dead_letter_fate", "", "something"])
 async def test_an_unreadable_record_is_skipped_and_counted(kind):
     async with reaper() as system:
         for _ in range(2):
-            await system.bus.publish(PARKED, DEAD_LETTER_KEY, Message(b"garbage", kind))
+            await system.bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(b"garbage", kind))
         await park(system, letter())
         await indexed(system, 2)
         assert list(table(system)) == ["a-1"]
-        assert [(event.offset, event.total) for event in system.recorder.of(LetterRecordSkipped)] == [(0, 1), (1, 2)]
+        assert [(event.offset, event.total) for event in system.recorder.of(DeadLetterRecordSkipped)] == [
+            (0, 1),
+            (1, 2),
+        ]
         assert not system.recorder.of(ActorExited)
 
 

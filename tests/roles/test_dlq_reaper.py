@@ -9,11 +9,11 @@ from fogactors.bus import MemoryBus, Message
 from fogactors.bus.embedded.channel import MemoryDelivery
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import TaskFailed, WorkerLost
-from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
+from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
 from fogactors.store import Keyspace, MemoryStore
-from fogactors.tasks.deadletter import FATE_TYPE, DlqConfig, DlqPolicy, publish_letter
+from fogactors.tasks.deadletter import UPDATE_TYPE, DlqConfig, DlqPolicy, publish_dead_letter
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode, encode
@@ -80,7 +80,7 @@ async def test_an_existing_result_is_kept():
 async def test_a_letter_of_an_executor_is_stored_without_a_result():
     async with reaper_alone() as system:
         letter = DeadLetter(id="a-1", task_id="a-1", reason="failed", body=b"x", first=NOW, last=NOW)
-        await publish_letter(system.bus, DLX, letter, timeout=1)
+        await publish_dead_letter(system.bus, DLX, letter, timeout=1)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert list(system.dead_letters) == [letter]
         assert system.store.sizes()["results"] == 0
@@ -92,7 +92,7 @@ async def test_a_letter_of_an_executor_is_stored_without_a_result():
 async def test_a_letter_with_a_wrong_time_gets_the_time_of_its_arrival(wrong):
     async with reaper_alone() as system:
         letter = DeadLetter(id="a-1", reason="failed", body=b"x", first=NOW + wrong, last=NOW + wrong)
-        await publish_letter(system.bus, DLX, letter, timeout=1)
+        await publish_dead_letter(system.bus, DLX, letter, timeout=1)
         parked = await system.dead_letters.wait_for()
         assert abs(parked.last - datetime.now(UTC)) < timedelta(minutes=1)
 
@@ -106,7 +106,7 @@ async def dies(_reaper, _held, error):
     ("owner", "step"),
     [
         (MemoryStore, "record"),
-        (dlq_reaper, "publish_letter"),
+        (dlq_reaper, "publish_dead_letter"),
         (MemoryDelivery, "ack"),
     ],
 )
@@ -218,8 +218,8 @@ def fates(system):
     return [
         (fate.id, fate.generation, fate.state, fate.by)
         for message in system.broker.read("dlq.parked")
-        if message.type == FATE_TYPE
-        for fate in [decode(message.body, DeadLetterFate)]
+        if message.type == UPDATE_TYPE
+        for fate in [decode(message.body, DeadLetterUpdate)]
     ]
 
 
@@ -229,10 +229,10 @@ def on_the_ladder(system):
 
 async def given_up(system, **fields):
     """Publish a letter as an executor does, and return it."""
-    task = Task(id="a-1", name="t", created=NOW, origin="tasks.normal")
+    task = TaskMessage(id="a-1", name="t", created=NOW, origin="tasks.normal")
     known = {"task_id": "a-1", "reason": "failed", "origin": "tasks.normal", "first": NOW, "last": NOW}
     letter = DeadLetter(id="a-1", **{"body": encode(task)} | known | fields)
-    await publish_letter(system.bus, DLX, letter, timeout=1)
+    await publish_dead_letter(system.bus, DLX, letter, timeout=1)
     return letter
 
 
@@ -267,7 +267,7 @@ async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
     """Bytes that are no task do not count their replays, so they would be replayed for ever."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=5))) as system:
         if fields.get("origin", "") is None:
-            fields = {"body": encode(Task(id="a-1", name="t", created=NOW)), **fields}
+            fields = {"body": encode(TaskMessage(id="a-1", name="t", created=NOW)), **fields}
         await given_up(system, **fields)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         await all_done(system)
@@ -276,12 +276,12 @@ async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
 
 INDEX = type(MemoryStore(Keyspace()).letters)
 STEPS = [
-    (dlq_reaper, "publish_letter"),
+    (dlq_reaper, "publish_dead_letter"),
     (INDEX, "get"),
     (MemoryStore, "result"),
     (MemoryBus, "publish"),
     (INDEX, "mark"),
-    (dlq_reaper, "publish_fate"),
+    (dlq_reaper, "publish_update"),
     (MemoryDelivery, "ack"),
 ]
 
@@ -391,7 +391,7 @@ async def test_a_refused_replay_is_repeated_without_a_second_letter():
 
 
 async def broker_gave_up(system, task_id):
-    task = Task(id=task_id, name="t", created=NOW, origin="tasks.normal")
+    task = TaskMessage(id=task_id, name="t", created=NOW, origin="tasks.normal")
     await system.bus.publish(DLX, "task.failed", Message(encode(task), type="task"))
 
 
@@ -473,7 +473,7 @@ async def test_the_submitter_gets_its_reply_when_the_result_is_recorded():
         queue, got = await system.bus.open_exclusive("", (("replies.topic", "reply.me"),)), []
         await system.bus.consume(queue, got.append, prefetch=10)
         system.store.away = True
-        task = Task(id="lost-1", name="t", created=NOW, origin="tasks.normal", reply_to="reply.me")
+        task = TaskMessage(id="lost-1", name="t", created=NOW, origin="tasks.normal", reply_to="reply.me")
         await system.bus.publish(DLX, "task.failed", Message(encode(task), type="task"))
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert not got

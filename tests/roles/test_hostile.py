@@ -17,15 +17,15 @@ from fogactors.bus import Bus, Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
-from fogactors.messages import Control, DeadLetter, DeadLetterFate, NodeMetrics, Task, TaskResult
+from fogactors.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
 from fogactors.roles.metrics.reports import MetricsConfig
 from fogactors.store import MemoryStore, Store
 from fogactors.store.client import RedisStore
 from fogactors.tasks.commands import CommandClient
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE
 from fogactors.testing.kit import Fog, fog
 from fogactors.wire.codec import decode
-from fogactors.wire.topology import CONTROL, DLX, METRICS, PARKED, RESULTS, RESULTS_PENDING, TASKS
+from fogactors.wire.topology import CONTROL, DLQ_STREAM, DLX, METRICS, RESULTS, RESULTS_PENDING, TASKS
 from tests import hostile
 from tests.integration.conftest import services, shared_services
 from tests.integration.fog import Services, until
@@ -42,14 +42,14 @@ EACH_S = 0.02
 """Additional seconds for each message of a flood."""
 
 QUEUES = {
-    "tasks.high_priority": (TASKS, "high_priority", Task, ""),
-    "tasks.normal": (TASKS, "normal", Task, ""),
-    "tasks.low_priority": (TASKS, "low_priority", Task, ""),
+    "tasks.high_priority": (TASKS, "high_priority", TaskMessage, ""),
+    "tasks.normal": (TASKS, "normal", TaskMessage, ""),
+    "tasks.low_priority": (TASKS, "low_priority", TaskMessage, ""),
     "results.pending": (RESULTS, RESULTS_PENDING, TaskResult, ""),
     "dlq, letters": (DLX, "task.failed", DeadLetter, DEAD_LETTER_TYPE),
-    "dlq, tasks": (DLX, "task.failed", Task, ""),
-    "dlq.parked, letters": (PARKED, "", DeadLetter, DEAD_LETTER_TYPE),
-    "dlq.parked, fates": (PARKED, "", DeadLetterFate, FATE_TYPE),
+    "dlq, tasks": (DLX, "task.failed", TaskMessage, ""),
+    "dlq.parked, letters": (DLQ_STREAM, "", DeadLetter, DEAD_LETTER_TYPE),
+    "dlq.parked, fates": (DLQ_STREAM, "", DeadLetterUpdate, UPDATE_TYPE),
     "metrics.node": (METRICS, "metrics.node.n.load", NodeMetrics, ""),
     "control": (CONTROL, "", Control, ""),
 }
@@ -66,7 +66,7 @@ class Letters:
 
     async def read(self, bus: Bus) -> None:
         deliveries: asyncio.Queue[Delivery] = asyncio.Queue()
-        await bus.consume(PARKED, deliveries.put_nowait, prefetch=1000, offset="first")
+        await bus.consume(DLQ_STREAM, deliveries.put_nowait, prefetch=1000, offset="first")
         while True:
             delivery = await deliveries.get()
             with suppress(WireError):  # one that an attack put there
@@ -79,7 +79,7 @@ class Letters:
 async def flood(bus: Bus, queue: str, count: int) -> list[tuple[str | None, bytes]]:
     exchange, key, kind, type_ = QUEUES[queue]
     sent = []
-    fields = {"name": fog_tasks.add.name, "args": {"a": 1, "b": 1}} if kind is Task else {}
+    fields = {"name": fog_tasks.add.name, "args": {"a": 1, "b": 1}} if kind is TaskMessage else {}
     for message in hostile.messages(kind, count, SEED, **fields):
         while True:
             try:
@@ -116,9 +116,9 @@ async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) 
         await orders.close()
         if queue == "metrics.node":
             await until(lambda: drained(bus, queue), "all reports read", deadline_s)
-        if queue.startswith(PARKED):
+        if queue.startswith(DLQ_STREAM):
             good = msgspec.json.encode({"schema": "dead_letter/1", "id": "good", **hostile.FIELDS[DeadLetter]})
-            await bus.publish(PARKED, "", Message(good, type=DEAD_LETTER_TYPE))
+            await bus.publish(DLQ_STREAM, "", Message(good, type=DEAD_LETTER_TYPE))
             await until(lambda: in_index(store, "good"), "the index goes on", deadline_s)
         tasks.cancel_scope.cancel()
     assert [each for each in system.recorder.of(ActorExited) if each.exit.is_failure] == []

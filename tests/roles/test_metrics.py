@@ -19,7 +19,7 @@ from fogactors.roles import HeartbeatConfig
 from fogactors.roles.heartbeat import HeartbeatLost
 from fogactors.roles.metrics.reporter import MetricsLost
 from fogactors.roles.metrics.reports import MetricsConfig
-from fogactors.roles.metrics.sink import ReportRefused
+from fogactors.roles.metrics.sink import ReportRejected
 from fogactors.tasks.events import DeadLetterStored, ResultUnrecorded
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
@@ -77,7 +77,7 @@ async def last_of(system):
 
 
 def totals(report, tier="light", priority="normal"):
-    return next((lane for lane in report.process.lanes if (lane.tier, lane.priority) == (tier, priority)), None)
+    return next((lane for lane in report.process.queue_totals if (lane.tier, lane.priority) == (tier, priority)), None)
 
 
 async def test_a_report_says_what_the_node_and_its_process_do():
@@ -119,8 +119,8 @@ async def test_the_last_report_has_all_that_happened():
 async def test_the_first_report_has_every_tier_whose_tasks_may_come():
     async with fog(("tier-executor",), serve=("medium",)) as system:
         report = await fresh(system)
-    lanes = {(lane.tier, lane.priority, lane.started) for lane in report.process.lanes}
-    assert lanes == {(tier, priority, 0) for tier in ("light", "medium") for priority in PRIORITIES}
+    queue_totals = {(lane.tier, lane.priority, lane.started) for lane in report.process.queue_totals}
+    assert queue_totals == {(tier, priority, 0) for tier in ("light", "medium") for priority in PRIORITIES}
 
 
 async def test_a_process_without_tasks_reports_that_redis_is_away():
@@ -128,10 +128,10 @@ async def test_a_process_without_tasks_reports_that_redis_is_away():
     async with fog(("heartbeat", "dlq-reaper"), heartbeat=heartbeat) as system:
         system.store.away = True
         await system.recorder.wait_for(HeartbeatLost, away=True)
-        assert (await fresh(system)).process.store_away
+        assert (await fresh(system)).process.store_unavailable
         system.store.away = False
         await system.recorder.wait_for(HeartbeatLost, away=False)
-        assert not (await fresh(system)).process.store_away
+        assert not (await fresh(system)).process.store_unavailable
 
 
 async def test_a_broker_that_is_away_is_told_of_once_and_costs_no_count():
@@ -163,10 +163,10 @@ async def test_that_redis_is_away_is_a_figure():
         system.store.away = True
         await system.submit(add, 1)
         await system.recorder.wait_for(ResultUnrecorded, away=True)
-        assert (await fresh(system)).process.store_away
+        assert (await fresh(system)).process.store_unavailable
         system.store.away = False
         await system.recorder.wait_for(ResultUnrecorded, away=False)
-        assert not (await fresh(system)).process.store_away
+        assert not (await fresh(system)).process.store_unavailable
 
 
 async def test_an_executor_that_does_not_answer_keeps_no_report_from_being_sent():
@@ -248,12 +248,12 @@ async def test_what_is_no_report_is_refused_and_the_sink_goes_on():
     async with fog(("metrics-sink",), port=port) as system:
         publish = partial(system.bus.publish, METRICS, "metrics.node.x.y")
         await publish(Message(b"not json"))
-        refused = await system.recorder.wait_for(ReportRefused, total=1)
+        refused = await system.recorder.wait_for(ReportRejected, total=1)
         assert "JSON" in refused.error
         await publish(
             Message(b'{"schema":"metrics/1","node":"a b","role":"up","at":"2026-01-02T03:04:05Z","window_s":5}')
         )
-        await system.recorder.wait_for(ReportRefused, total=2)
+        await system.recorder.wait_for(ReportRejected, total=2)
         await Page(port).until('fogactors_sink_reports_total{outcome="refused"} 2.0', without=("fogactors_node",))
         await eventually(lambda: not system.broker.depths()["metrics.node"].unsettled, "both are settled")
 

@@ -19,8 +19,8 @@ from fogactors.roles.sentinel.former import NotFormed, blank_lease
 from fogactors.roles.sentinel.state import (
     BrokerExited,
     BrokerStarted,
+    ClusterBlocked,
     ClusterPlanned,
-    ClusterRefused,
     ClusterSettled,
     SetupDone,
 )
@@ -156,7 +156,7 @@ async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Bootstrap")
             await recorder.wait_for(ClusterPlanned, why="the node boots with the data that it has")
-            assert not recorder.of(ClusterRefused)
+            assert not recorder.of(ClusterBlocked)
 
 
 @pytest.mark.system
@@ -194,7 +194,7 @@ async def test_a_wrong_erlang_cookie_is_reported(tmp_path):
             '#!/bin/sh\necho "Error: unable to perform an operation on node; Erlang distribution failed"\nexit 69\n'
         )
         async with running(here) as recorder:
-            refused = await recorder.wait_for(ClusterRefused)
+            refused = await recorder.wait_for(ClusterBlocked)
             assert f"{B} refuses our Erlang cookie" in refused.why
             assert here.sentinel.why == refused.why  # what a probe is told
 

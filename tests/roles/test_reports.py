@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.messages import LaneTotals, NodeMetrics, ProcessTotals, Spread, TierLoad
+from fogactors.messages import Histogram, NodeMetrics, ProcessTotals, QueueTotals, TierLoad
 from fogactors.roles.metrics import reports
 from fogactors.roles.metrics.reports import Reports
 
@@ -12,8 +12,8 @@ AT = datetime(2026, 1, 2, tzinfo=UTC)
 
 
 def lane(tier="light", priority="normal", wait=(0, 1), run=(0, 1)):
-    return LaneTotals(
-        tier=tier, priority=priority, wait=Spread(counts=list(wait)), run=Spread(counts=list(run)), started=1
+    return QueueTotals(
+        tier=tier, priority=priority, wait=Histogram(counts=list(wait)), run=Histogram(counts=list(run)), started=1
     )
 
 
@@ -108,11 +108,11 @@ def test_who_is_silent_is_gone_and_comes_back(kept, clock):
         report(tiers=("huge",)),
         report(tiers=("light", "light")),
         report(queues={"somebody.elses": 1}),
-        report(lanes=[lane(tier="huge")], bounds_s=[1.0]),
-        report(lanes=[lane(), lane()], bounds_s=[1.0]),
-        report(lanes=[lane(wait=(1,))], bounds_s=[1.0]),
-        report(lanes=[lane(run=(1, 2, 3))], bounds_s=[1.0]),
-        report(lanes=[lane(wait=(1, 2, 3), run=(1, 2, 3))], bounds_s=[2.0, 1.0]),
+        report(queue_totals=[lane(tier="huge")], bounds_s=[1.0]),
+        report(queue_totals=[lane(), lane()], bounds_s=[1.0]),
+        report(queue_totals=[lane(wait=(1,))], bounds_s=[1.0]),
+        report(queue_totals=[lane(run=(1, 2, 3))], bounds_s=[1.0]),
+        report(queue_totals=[lane(wait=(1, 2, 3), run=(1, 2, 3))], bounds_s=[2.0, 1.0]),
         report(bounds_s=[1.0, 1.0000001]),
         report(bounds_s=[float(bound) for bound in range(51)]),
         NodeMetrics(node="edge-1", role="up", at=AT, window_s=1.0),
@@ -124,7 +124,9 @@ def test_what_would_make_labels_without_end_or_does_not_fit_together_is_refused(
 
 
 def test_what_fits_is_taken(kept):
-    assert kept.take(report(tiers=("light", "heavy"), lanes=[lane()], bounds_s=[1.0], queues={"dlq": 1})) == "taken"
+    assert (
+        kept.take(report(tiers=("light", "heavy"), queue_totals=[lane()], bounds_s=[1.0], queues={"dlq": 1})) == "taken"
+    )
 
 
 def test_there_is_a_bound_to_how_many_there_can_be(kept, clock, monkeypatch):

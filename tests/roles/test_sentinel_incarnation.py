@@ -9,7 +9,7 @@ from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.roles.sentinel.state import (
     BrokerStarted,
-    ClusterRefused,
+    ClusterBlocked,
     ClusterSettled,
     StaleData,
 )
@@ -85,7 +85,7 @@ async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
             here.says(peer, f"{A} {B} {C}", f"{B} {C}")
         await here.sentinel.store.join(incarnation_key(A), "5")
         async with running(here) as recorder:
-            refused = await recorder.wait_for(ClusterRefused)
+            refused = await recorder.wait_for(ClusterBlocked)
             assert f"older than what {A} ran with last" in refused.why
             assert here.sentinel.why == refused.why  # what a probe is told
             assert not any("rabbitmq-server" in call for call in here.calls)

@@ -9,7 +9,7 @@ import pytest
 from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
-    StopTurn,
+    ShutdownStep,
 )
 from fogactors.store import CLUSTER_STOPPING
 from fogactors.timings import Timings
@@ -25,7 +25,7 @@ async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_pat
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
-        turns = [(each.step, each.outcome) for each in here.recorder.of(StopTurn)]
+        turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns == [
             ("turn", f"not within 2 s, {B} has it; it goes all the same"),
             ("quorum without us", "no time left for it"),
@@ -54,7 +54,7 @@ async def test_a_stop_waits_while_redis_restarts(tmp_path):
             await recorder.wait_for(SetupDone, count=2)
             here.store.away = True
         assert not here.store.away
-        assert here.recorder.of(StopTurn)[0].outcome == "ours"
+        assert here.recorder.of(ShutdownStep)[0].outcome == "ours"
 
 
 async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
@@ -64,7 +64,7 @@ async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
             here.store.away = True
-        turns = [(each.step, each.outcome) for each in here.recorder.of(StopTurn)]
+        turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert "Redis could not be asked for 0.5 s, so it goes without" in turns[0][1]
         assert turns[1:] == [("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
 
@@ -76,7 +76,7 @@ async def test_a_stop_repeats_the_quorum_check_while_a_queue_does_not_answer(tmp
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
             (tmp_path / "elects").touch()
-        assert ("quorum without us", "done") in [(each.step, each.outcome) for each in here.recorder.of(StopTurn)]
+        assert ("quorum without us", "done") in [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert sum("await_online_quorum_plus_one" in call for call in here.calls) == 2
 
 
@@ -87,5 +87,5 @@ async def test_a_broker_without_a_current_status_is_drained_all_the_same(tmp_pat
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
             here.sentinel.unsettle("no answer")
-        steps = [(each.step, each.outcome) for each in here.recorder.of(StopTurn)]
+        steps = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert ("drain", "done") in steps

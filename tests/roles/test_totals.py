@@ -14,9 +14,9 @@ from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
     ResultUnrecorded,
-    TaskEnded,
-    TaskHandedBack,
-    TaskRefused,
+    TaskFinished,
+    TaskRejected,
+    TaskRequeued,
     TaskRetried,
     TaskStarted,
     WorkerCrashed,
@@ -25,9 +25,9 @@ from fogactors.tasks.events import (
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 
 
-def fact(kind, lane_tier="light", priority="normal", **more):
+def fact(kind, queue_tier="light", priority="normal", **more):
     return kind(
-        at=AT, worker="n/light", task_id="a-1", name="t", lane_tier=lane_tier, priority=priority, attempt=1, **more
+        at=AT, worker="n/light", task_id="a-1", name="t", queue_tier=queue_tier, priority=priority, attempt=1, **more
     )
 
 
@@ -42,19 +42,19 @@ def test_tasks_are_counted_by_tier_and_priority():
     made = counted(
         fact(TaskStarted, wait_s=0.2),
         fact(TaskStarted, wait_s=7000.0),
-        fact(TaskEnded, state="succeeded", run_s=0.25),
-        fact(TaskEnded, state="succeeded", run_s=0.3),
+        fact(TaskFinished, state="succeeded", run_s=0.25),
+        fact(TaskFinished, state="succeeded", run_s=0.3),
         fact(TaskRetried, error="x", delay_s=1.0),
-        fact(TaskHandedBack, why="paused"),
+        fact(TaskRequeued, why="paused"),
         fact(WorkerCrashed, error="x"),
-        fact(TaskRefused, reason="bad_arguments", error="x"),
+        fact(TaskRejected, reason="bad_arguments", error="x"),
         fact(TaskStarted, "heavy", "high", wait_s=-0.1),
         fact(DuplicateResult),
     )
-    normal, high = made.lanes
+    normal, high = made.queue_totals
     assert (normal.tier, normal.priority, normal.started) == ("light", "normal", 2)
     assert normal.ended == {"succeeded": 2, "failed": 1}
-    assert (normal.retried, normal.handed_back, normal.crashed) == (1, 1, 1)
+    assert (normal.retried, normal.requeued, normal.crashed) == (1, 1, 1)
     assert (high.tier, high.priority, high.started, high.ended) == ("heavy", "high", 1, {})
     assert made.duplicates == 1
     # Up to and with the bound; what is longer than all stands at the end; clocks that differ make no negative sum.
@@ -67,7 +67,10 @@ def test_tasks_are_counted_by_tier_and_priority():
 
 def test_dead_letters_are_counted_by_reason():
     made = counted(
-        *(DeadLetterStored(at=AT, worker="w", letter_id="1", reason=each) for each in ("failed", "failed", "expired"))
+        *(
+            DeadLetterStored(at=AT, worker="w", dead_letter_id="1", reason=each)
+            for each in ("failed", "failed", "expired")
+        )
     )
     assert made.dead_letters == {"failed": 2, "expired": 1}
 
@@ -77,15 +80,15 @@ def away(worker, away=True):
 
 
 def test_the_store_is_away_while_it_is_for_any_executor():
-    assert counted(away("n/light")).store_away
-    assert counted(away("n/light"), away("n/heavy"), away("n/light", False)).store_away
-    assert not counted(away("n/light"), away("n/light", False)).store_away
+    assert counted(away("n/light")).store_unavailable
+    assert counted(away("n/light"), away("n/heavy"), away("n/light", False)).store_unavailable
+    assert not counted(away("n/light"), away("n/light", False)).store_unavailable
 
 
 def test_an_executor_that_ends_takes_what_it_said_of_the_store_with_it():
     ended = ActorExited(path="fogactors/tier-executor-light/executor", at=0.0, incarnation=1, exit=Exit("killed"))
-    assert not counted(away("n/light"), ended).store_away
-    assert counted(away("n/heavy"), ended).store_away
+    assert not counted(away("n/light"), ended).store_unavailable
+    assert counted(away("n/heavy"), ended).store_unavailable
 
 
 def heartbeat(away):
@@ -93,11 +96,11 @@ def heartbeat(away):
 
 
 def test_the_store_is_away_while_heartbeats_cannot_be_written():
-    assert counted(heartbeat(True)).store_away
-    assert counted(heartbeat(True), away("n/light"), away("n/light", False)).store_away
-    assert not counted(heartbeat(True), heartbeat(False)).store_away
+    assert counted(heartbeat(True)).store_unavailable
+    assert counted(heartbeat(True), away("n/light"), away("n/light", False)).store_unavailable
+    assert not counted(heartbeat(True), heartbeat(False)).store_unavailable
     ended = ActorExited(path="fogactors/heartbeat/beat", at=0.0, incarnation=1, exit=Exit("killed"))
-    assert not counted(heartbeat(True), ended).store_away
+    assert not counted(heartbeat(True), ended).store_unavailable
 
 
 def test_blocks_of_the_event_loop_are_counted():
@@ -105,13 +108,15 @@ def test_blocks_of_the_event_loop_are_counted():
 
 
 def test_counts_of_known_tiers_are_there_before_the_first_task():
-    lanes = Totals(("light", "heavy")).next().lanes
-    assert {(lane.tier, lane.priority) for lane in lanes} == set(itertools.product(("light", "heavy"), PRIORITIES))
-    assert {(lane.started, sum(lane.wait.counts)) for lane in lanes} == {(0, 0)}
+    queue_totals = Totals(("light", "heavy")).next().queue_totals
+    assert {(lane.tier, lane.priority) for lane in queue_totals} == set(
+        itertools.product(("light", "heavy"), PRIORITIES)
+    )
+    assert {(lane.started, sum(lane.wait.counts)) for lane in queue_totals} == {(0, 0)}
 
 
 def test_restarts_are_incarnations_after_the_first():
-    started = [ActorStarted(path="a", at=0.0, incarnation=n, took_s=0.0) for n in (1, 2, 3)]
+    started = [ActorStarted(path="a", at=0.0, incarnation=n, duration_s=0.0) for n in (1, 2, 3)]
     assert counted(*started).restarts == 2
 
 
@@ -120,7 +125,7 @@ def test_each_report_has_a_number_and_what_is_no_event_of_ours_counts_nothing():
     totals.count(TaskResult(task_id="a", name="t", state="failed", finished=AT))
     first, second = totals.next(), totals.next()
     assert (first.seq, second.seq, first.incarnation) == (1, 2, second.incarnation)
-    assert first.lanes == []
+    assert first.queue_totals == []
     assert Totals().next().incarnation != first.incarnation
 
 

@@ -13,9 +13,9 @@ from fogactors import Event, Service, use
 from fogactors.errors import (
     ConfigError,
     NoSuchService,
+    PartiallySubmitted,
     RemoteError,
     StoppedAtBoot,
-    SubmittedInPart,
     TaskDefinitionError,
     WireError,
 )
@@ -196,6 +196,6 @@ async def test_many_calls_are_submitted_at_once_and_keep_their_order():
 
 async def test_what_was_submitted_of_many_calls_is_known_after_an_error():
     async with shop:
-        with pytest.raises(SubmittedInPart, match=r"3 tasks were submitted, then: .*argument 'number'") as caught:
+        with pytest.raises(PartiallySubmitted, match=r"3 tasks were submitted, then: .*argument 'number'") as caught:
             await shop.submit_many(double.call(number) for number in (1, 2, 3, "four", 5))  # pyright: ignore[reportArgumentType]
         assert [await handle.result(timeout=10) for handle in caught.value.handles] == [2, 4, 6]

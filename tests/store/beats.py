@@ -1,10 +1,10 @@
 """Write one heartbeat, as the heartbeat thread does."""
 
-from fogactors.messages import Beat
+from fogactors.messages import Heartbeat
 from fogactors.store import Store
 
 
-def write_beat(store: Store, beat: Beat, ttl_s: float) -> None:
+def write_beat(store: Store, beat: Heartbeat, ttl_s: float) -> None:
     writer = store.beat_writer()
     try:
         writer.write(beat, ttl_s)

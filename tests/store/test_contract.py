@@ -10,7 +10,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable
-from fogactors.messages import Beat, ErrorInfo, TaskResult
+from fogactors.messages import ErrorInfo, Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
 from tests.store.beats import write_beat
 
@@ -25,8 +25,8 @@ def result(task_id: str = "me-1", **fields) -> TaskResult:
     )
 
 
-def beat(node: str, role: str = "executor", **fields) -> Beat:
-    return Beat(node=node, role=role, at=AT, **fields)
+def beat(node: str, role: str = "executor", **fields) -> Heartbeat:
+    return Heartbeat(node=node, role=role, at=AT, **fields)
 
 
 async def take(notices, count: int) -> list[str]:

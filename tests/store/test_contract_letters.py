@@ -6,7 +6,7 @@ import anyio
 import pytest
 from msgspec import structs
 
-from fogactors.messages import DeadLetterFate
+from fogactors.messages import DeadLetterUpdate
 from fogactors.store import LetterIndex, ParkedLetter
 
 pytestmark = pytest.mark.asyncio
@@ -19,8 +19,8 @@ def letter(which: str = "a", offset: int = 0, **fields) -> ParkedLetter:
     return ParkedLetter(**{"id": which, "offset": offset, "reason": "failed", "first": AT, "last": AT} | fields)
 
 
-def fate(state: str, which: str = "a", generation: int = 0, at: datetime = LATER, by: str = "me") -> DeadLetterFate:
-    return DeadLetterFate(id=which, generation=generation, state=state, at=at, by=by)
+def fate(state: str, which: str = "a", generation: int = 0, at: datetime = LATER, by: str = "me") -> DeadLetterUpdate:
+    return DeadLetterUpdate(id=which, generation=generation, state=state, at=at, by=by)
 
 
 def replayed(known: ParkedLetter) -> ParkedLetter:
@@ -35,7 +35,7 @@ async def all_of(index: LetterIndex, batch: int = 1000) -> list[ParkedLetter]:
         return [each async for found in index.scan(batch) for each in found]
 
 
-async def build(index: LetterIndex, *records: ParkedLetter | DeadLetterFate) -> None:
+async def build(index: LetterIndex, *records: ParkedLetter | DeadLetterUpdate) -> None:
     """Apply the records one by one."""
     after = await index.position()
     for upto, record in enumerate(records, start=0 if after is None else after + 1):

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store import Claim, Keyspace, Lease, MemoryStore, ParkedLetter, done_channel
 from fogactors.store.memory import NOTICES_BUFFERED
 from tests.store.beats import write_beat
@@ -15,11 +15,11 @@ from tests.store.beats import write_beat
 pytestmark = pytest.mark.asyncio
 
 AT = datetime(2026, 3, 1, tzinfo=UTC)
-BEAT = Beat(node="n1", role="executor", at=AT)
+BEAT = Heartbeat(node="n1", role="executor", at=AT)
 RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
 CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
 LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
-FATE = DeadLetterFate(id="a", state="replayed", at=AT)
+FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 LEASE = Lease("master", "n1", 1, 30.0)
 
 STORING = {

@@ -11,7 +11,7 @@ import pytest
 import redis.asyncio
 
 from fogactors.errors import StoreRejected
-from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.store import (
     CLUSTER_MASTER,
@@ -33,9 +33,9 @@ from tests.store.walled import AclRedis
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
-BEAT = Beat(node="n1", role="heartbeat", at=AT)
+BEAT = Heartbeat(node="n1", role="heartbeat", at=AT)
 LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
-FATE = DeadLetterFate(id="a", state="replayed", at=AT)
+FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
 CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
 PERMIT = Permit("k", "fog:limit:shop", "ticket", "holder", 1, 0.0, 1.0)

@@ -12,7 +12,7 @@ import redis.asyncio
 from msgspec import structs
 
 from fogactors.errors import StoreRejected, StoreUnavailable
-from fogactors.messages import Beat, DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store.client import RedisStore
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import done_channel
@@ -23,9 +23,9 @@ from tests.store.far import client, far, lose_the_answer
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
-BEAT = Beat(node="n1", role="heartbeat", at=AT)
+BEAT = Heartbeat(node="n1", role="heartbeat", at=AT)
 LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
-FATE = DeadLetterFate(id="a", state="replayed", at=AT)
+FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 BOUND_S = 3.3
 """Seconds that any method may take while Redis is silent."""
 

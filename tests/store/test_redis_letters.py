@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import pytest_asyncio
 
-from fogactors.messages import DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import Claim, Keyspace, MemoryStore, ParkedLetter, done_channel
 from fogactors.store.client import RedisStore
 from fogactors.store.redis_letters import KEYS
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 LETTERS = [ParkedLetter(id=each, offset=n, reason="failed", first=AT, last=AT) for n, each in enumerate("abc")]
-FATE = DeadLetterFate(id="b", state="purged", at=AT)
+FATE = DeadLetterUpdate(id="b", state="purged", at=AT)
 CANCELLED = TaskResult(task_id="me-1", name="t", state="cancelled", finished=AT)
 
 
@@ -60,11 +60,11 @@ async def test_flushed_scripts_are_loaded_again(store: RedisStore):
     assert await store.cancel(CANCELLED) == CANCELLED
 
 
-def anything(rng: random.Random, offset: int) -> ParkedLetter | DeadLetterFate:
+def anything(rng: random.Random, offset: int) -> ParkedLetter | DeadLetterUpdate:
     id, generation, at = rng.choice("abcdef"), rng.randrange(3), AT + timedelta(seconds=rng.randrange(9))  # noqa: A001
     if rng.random() < 0.5:
         state = rng.choice(["parked", "replayed", "replayed", "purged"])
-        return DeadLetterFate(id=id, generation=generation, state=state, at=at, by=str(offset))
+        return DeadLetterUpdate(id=id, generation=generation, state=state, at=at, by=str(offset))
     revision, error = rng.randrange(3), str(offset)
     return ParkedLetter(
         id=id, offset=offset, reason="failed", generation=generation, revision=revision, error=error, first=at, last=at
@@ -80,7 +80,7 @@ async def test_the_index_behaves_like_the_one_in_memory(store: RedisStore, seed:
         for index in (store.letters, memory.letters):
             assert await index.apply(at, records, start + 5) == start + 5
         at = start + 5
-        if isinstance(fate := anything(rng, 0), DeadLetterFate):
+        if isinstance(fate := anything(rng, 0), DeadLetterUpdate):
             for index in (store.letters, memory.letters):
                 await index.mark(fate)
         if rng.random() < 0.1:
@@ -124,7 +124,7 @@ async def test_unreadable_letters_are_skipped_and_replaced(store: RedisStore, ju
     assert await ids(store) == ["a", "c"]
     assert await store.letters.get("b") is None
     assert await store.letters.get("a") == LETTERS[0]
-    assert await store.letters.apply(2, [LETTERS[1], DeadLetterFate(id="a", state="replayed", at=AT)], 4) == 4
+    assert await store.letters.apply(2, [LETTERS[1], DeadLetterUpdate(id="a", state="replayed", at=AT)], 4) == 4
     assert await store.letters.get("b") == LETTERS[1]
     assert (await store.letters.get("a")).state == "replayed"
 

@@ -318,7 +318,7 @@ def test_a_raw_deploy_of_everything_loses_nothing(stack: Stack) -> None:
 
 def stop_of(stack: Stack, broker: str, since: float) -> dict[str, str]:
     """How its sentinel came to its turn to stop, and whether some queue still needed it then."""
-    stops = [event for event in stack.events(broker, since) if event["event"] == "StopTurn"]
+    stops = [event for event in stack.events(broker, since) if event["event"] == "ShutdownStep"]
     return {event["step"]: event["outcome"] for event in stops if event["step"] in ("turn", "quorum without us")}
 
 

@@ -22,16 +22,16 @@ import anyio
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.core import ActorSystem, Events
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import DeadLetter, DeadLetterFate
+from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles import ROLES, RoleContext
 from fogactors.store import Keyspace, MemoryStore
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, FATE_TYPE, DlqConfig
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE, DlqConfig
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire import decode, fog_topology
-from fogactors.wire.topology import PARKED, TASKS, Queue, Topology
+from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
 from tests.tasks import crash_tasks
 
@@ -194,7 +194,7 @@ class World:
 
     def quiet(self) -> bool:
         """Return whether nothing is left to do."""
-        feeds = ("results.success", "results.failed", "metrics.node", PARKED)
+        feeds = ("results.success", "results.failed", "metrics.node", DLQ_STREAM)
         return not any(
             depth.unsettled or depth.stalled or (depth.ready and name not in feeds)
             for name, depth in self.broker.depths().items()
@@ -203,13 +203,13 @@ class World:
     async def publish(self, body: bytes, *, key: str = "normal") -> None:
         await self.bus.publish(TASKS, key, Message(body, type="task"))
 
-    async def parked(self) -> tuple[list[DeadLetter], list[DeadLetterFate]]:
+    async def parked(self) -> tuple[list[DeadLetter], list[DeadLetterUpdate]]:
         """Return the dead letters in the stream."""
         found: list[Delivery] = []
-        consumer = await self.bus.consume(PARKED, found.append, prefetch=10_000, offset="first")
+        consumer = await self.bus.consume(DLQ_STREAM, found.append, prefetch=10_000, offset="first")
         await consumer.close()
         letters = [decode(each.body, DeadLetter) for each in found if each.type == DEAD_LETTER_TYPE]
-        return letters, [decode(each.body, DeadLetterFate) for each in found if each.type == FATE_TYPE]
+        return letters, [decode(each.body, DeadLetterUpdate) for each in found if each.type == UPDATE_TYPE]
 
     # -- processes
 

@@ -16,12 +16,12 @@ import msgspec
 
 from fogactors.bus import Message
 from fogactors.errors import QueueFull
-from fogactors.messages import Control, Task, TaskResult
+from fogactors.messages import Control, TaskMessage, TaskResult
 from fogactors.store import MemoryStore
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import encode
-from fogactors.wire.topology import DLX, PARKED, RESULTS, RESULTS_PENDING, command_exchange
+from fogactors.wire.topology import DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, command_exchange
 from tests.tasks import crash_tasks as tasks
 from tests.tasks.crash_points import EPOCH, MOST_DELIVERIES, Schedule, World, run_virtual, topology
 
@@ -65,7 +65,7 @@ class Scene:
         if self.task is None and "name" not in self.fields:
             return f"garbage {id_}".encode()
         args = msgspec.Raw(msgspec.json.encode({"name": id_} | self.args))
-        return encode(Task(id=id_, args=args, max_attempts=self.most // self.generations, **fields))
+        return encode(TaskMessage(id=id_, args=args, max_attempts=self.most // self.generations, **fields))
 
 
 # -- what operators do
@@ -179,7 +179,7 @@ SCENES: dict[str, Scene] = {
     "letter_refused": Scene(tasks.fails, ("failed",), setbacks=1, refused=(DLX,)),
     "broker_gives_up": Scene(tasks.dies, ("worker_lost",), setbacks=MOST_DELIVERIES, refused=(DLX,), refusals=40),
     "refusal_refused": Scene(None, ("failed",), fields={"name": "nobody.knows"}, setbacks=1, refused=(DLX,)),
-    "parking_refused": Scene(tasks.fails, ("failed",), setbacks=1, refused=(PARKED,)),
+    "parking_refused": Scene(tasks.fails, ("failed",), setbacks=1, refused=(DLQ_STREAM,)),
     "pending_refused": Scene(tasks.works, setbacks=1, refused=(RESULTS_PENDING,), during=_cut),
     "redelivered": Scene(tasks.works, setbacks=1),
     "no_result": Scene(None, (), during=_no_result),

@@ -11,7 +11,7 @@ import msgspec
 from fogactors.bus import Message
 from fogactors.core import ActorExited
 from fogactors.errors import StoreRejected
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire import encode
@@ -26,7 +26,9 @@ def fog(timings=FAST, **options):
 
 def message(task, args=b"{}", **fields):
     """Return the message of a task that another client might have sent."""
-    return encode(Task(id="foreign-1", name=task.name, created=datetime.now(UTC), args=msgspec.Raw(args), **fields))
+    return encode(
+        TaskMessage(id="foreign-1", name=task.name, created=datetime.now(UTC), args=msgspec.Raw(args), **fields)
+    )
 
 
 async def publish(system, body, key="normal", **properties):

@@ -11,12 +11,12 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
-from fogactors.messages import DeadLetterFate, TaskResult
+from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
-from fogactors.tasks.events import TaskEnded, TaskStarted
+from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.testing import eventually
 from fogactors.wire import fog_topology
 from tests.tasks import fog_tasks as tasks
@@ -65,7 +65,7 @@ class alone:  # noqa: N801
         if await self.store_client.letters.get("a-1") is None:
             letter = ParkedLetter(id="a-1", task_id="a-1", offset=0, reason="failed", first=NOW, last=NOW)
             assert await self.store_client.letters.apply(None, [letter], 0) == 0
-        await self.store_client.letters.mark(DeadLetterFate(id="a-1", state="replayed", at=NOW, **fields))
+        await self.store_client.letters.mark(DeadLetterUpdate(id="a-1", state="replayed", at=NOW, **fields))
 
 
 # -- cancel
@@ -127,7 +127,7 @@ async def test_a_task_cancelled_during_its_delay_never_runs():
     async with listening() as system:
         handle = await system.submit(tasks.note.options(delay_s=1), "a")  # a tenth of it: the delay queue is a fast one
         assert (await handle.cancel()).state == "cancelled"
-        await system.recorder.wait_for(TaskEnded, task_id=handle.id, state="cancelled")
+        await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled")
         await settled(system)
         assert tasks.runs["a"] == 0
 

@@ -9,13 +9,15 @@ from msgspec.structs import replace
 from fogactors.bus.base import Death
 from fogactors.calls import brief, error_info
 from fogactors.errors import BusUnavailable, MessageTooLarge
-from fogactors.messages import DeadLetter, ErrorInfo, Task
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, from_delivery, publish_letter, result_of
+from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, from_delivery, publish_dead_letter, result_of
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 
 NOW = datetime(2030, 1, 2, tzinfo=UTC)
-TASK = Task(id="a-1", name="t", created=datetime(2030, 1, 1, tzinfo=UTC), attempt=2, generation=1, correlation_id="c")
+TASK = TaskMessage(
+    id="a-1", name="t", created=datetime(2030, 1, 1, tzinfo=UTC), attempt=2, generation=1, correlation_id="c"
+)
 
 
 RUNS = TASK_DELIVERY_LIMIT + 1
@@ -140,7 +142,7 @@ class Bus:
 async def test_a_too_large_letter_is_published_without_its_body():
     bus = Bus(1000)
     letter = DeadLetter(id="a", reason="failed", body=b"x" * 1000, first=NOW, last=NOW)
-    await publish_letter(bus, "dlx", letter, timeout=1)
+    await publish_dead_letter(bus, "dlx", letter, timeout=1)
     assert bus.sent[0].body == b""
     assert bus.sent[0].error.message == "(its body of 1000 bytes was too large to be kept)"
     assert len(letter.body) == 1000
@@ -153,7 +155,7 @@ async def test_other_publish_errors_are_raised():
             raise BusUnavailable
 
     with pytest.raises(BusUnavailable):
-        await publish_letter(
+        await publish_dead_letter(
             Away(), "dlx", DeadLetter(id="a", reason="failed", body=b"", first=NOW, last=NOW), timeout=1
         )
 

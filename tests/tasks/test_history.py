@@ -9,7 +9,7 @@ from fogactors.bus import Message
 from fogactors.config.settings import Settings
 from fogactors.errors import ChildCrashed, StoreUnavailable
 from fogactors.journal import Journal
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.runtime.program import Program
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.client.submitter import Submitter
@@ -30,7 +30,7 @@ async def records(store):
 
 
 def add(writer, id_, args=b"{}"):
-    writer.add(Task(id=id_, name="t", args=Raw(args), created=AT), "q", "queued", AT)
+    writer.add(TaskMessage(id=id_, name="t", args=Raw(args), created=AT), "q", "queued", AT)
 
 
 async def test_each_attempt_has_a_record_with_its_worker_and_traceback():

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from fogactors.errors import FogError
-from fogactors.messages import DeadLetter, ErrorInfo, Reason, Task
+from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage
 from fogactors.tasks.deadletter import ERROR_LIMIT, DlqConfig, DlqPolicy, entry_of, replay_of
 from fogactors.wire import JSON, MSGPACK, decode, encode
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
-TASK = Task(
+TASK = TaskMessage(
     id="a-1",
     name="t",
     created=NOW,
@@ -40,7 +40,7 @@ def test_a_replayed_task_is_published_to_its_exchange_as_a_new_generation(conten
     message = replay.message
     assert (message.type, message.content_type, message.correlation_id) == ("task", content_type, "c")
     assert message.message_id == ""
-    again = decode(message.body, Task, content_type)
+    again = decode(message.body, TaskMessage, content_type)
     assert (again.generation, again.attempt, again.crashes, again.unknown_s, again.hops) == (2, 1, 0, 0, 6)
     assert (again.deadline, again.not_before) == (None, None)
     assert (again.id, again.name, again.max_attempts, again.created) == ("a-1", "t", 3, NOW)
@@ -65,7 +65,7 @@ def test_a_replay_uses_the_routing_key_of_the_queue(origin, key):
 def test_a_task_of_another_queue_is_replayed_through_a_delay_queue():
     replay = replay_of(letter(origin="elsewhere"))
     assert (replay.exchange, replay.key) == ("retry.1", "elsewhere")
-    assert decode(replay.message.body, Task).generation == 2
+    assert decode(replay.message.body, TaskMessage).generation == 2
 
 
 @pytest.mark.parametrize("origin", ["work.research.tasks.high", "research.tasks"])
@@ -73,7 +73,7 @@ def test_a_task_of_a_task_queue_is_replayed_through_its_own_delay_queue(origin):
     body = encode(msgspec.structs.replace(TASK, level=9))
     replay = replay_of(letter(body, origin=origin))
     assert (replay.exchange, replay.key, replay.is_task) == ("retry.1", f"due.{origin}", True)
-    assert decode(replay.message.body, Task).level == 9
+    assert decode(replay.message.body, TaskMessage).level == 9
 
 
 @pytest.mark.parametrize(("delay_s", "step"), [(0.5, 1), (5, 4), (300, 256), (1e6, 65536)])
@@ -81,7 +81,7 @@ def test_a_replay_for_later_waits_in_the_delay_queues(delay_s, step):
     due = NOW + timedelta(seconds=delay_s)
     replay = replay_of(letter(), not_before=due, now=NOW)
     assert (replay.exchange, replay.key) == (f"retry.{step}", "due.tasks.high_priority")
-    assert decode(replay.message.body, Task).not_before == due
+    assert decode(replay.message.body, TaskMessage).not_before == due
     assert replay_of(letter(), not_before=due).exchange == "retry.1"
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from fogactors import Context, Handle, Service, gather
 from fogactors.errors import TaskFailed
-from fogactors.tasks.events import TaskDeadLettered, TaskEnded
+from fogactors.tasks.events import TaskDeadLettered, TaskFinished
 from fogactors.testing import eventually
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish
@@ -86,7 +86,7 @@ async def test_a_replay_continues_behind_finished_steps():
         await publish(fog, message(pay, b'{"good_attempt": 9}'))
         await fog.recorder.wait_for(TaskDeadLettered)
         await publish(fog, message(pay, b'{"good_attempt": 1}', generation=1, hops=1))
-        await fog.recorder.wait_for(TaskEnded, state="succeeded")
+        await fog.recorder.wait_for(TaskFinished, state="succeeded")
     assert charged == [7, 0]
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from fogactors.bus.base import Death
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store import Clock
 from fogactors.tasks.executor.admission import early_by, too_late
 
@@ -17,11 +17,11 @@ HOUR = timedelta(hours=1)
 SHARED, UNKNOWN = Clock(is_shared=True), Clock()
 
 
-def task(**fields) -> Task:
-    return Task(id="a-1", name="t", created=NOW - HOUR, **fields)
+def task(**fields) -> TaskMessage:
+    return TaskMessage(id="a-1", name="t", created=NOW - HOUR, **fields)
 
 
-def early_s(task: Task, clock: Clock, came_from: str = "") -> float:
+def early_s(task: TaskMessage, clock: Clock, came_from: str = "") -> float:
     death = Death(came_from, "expired") if came_from else None
     return early_by(SimpleNamespace(task=task, delivery=SimpleNamespace(death=death)), NOW, clock)
 

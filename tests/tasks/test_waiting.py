@@ -14,7 +14,7 @@ from fogactors.messages import TaskResult
 from fogactors.store import MemoryStore
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.admission import SUSPECT_AFTER
-from fogactors.tasks.slot import Place
+from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import Fog
 from fogactors.testing.kit import fog as any_fog
@@ -155,7 +155,7 @@ async def test_a_place_stays_released_until_the_last_wait_has_ended():
         ready.set()
         return ready
 
-    place = Place(None, lambda _: told.append("left"), take, asyncio.get_running_loop())
+    place = TaskSlot(None, lambda _: told.append("left"), take, asyncio.get_running_loop())
     first, last = anyio.Event(), anyio.Event()
 
     def elsewhere() -> None:

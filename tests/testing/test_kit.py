@@ -8,13 +8,13 @@ import anyio
 import pytest
 
 from fogactors.errors import ChildCrashed, TaskExpired, TaskFailed, UnknownTask, WorkerLost
-from fogactors.messages import DeadLetter, DeadLetterFate
-from fogactors.tasks.deadletter import publish_fate, publish_letter
-from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskRetried, TaskStarted
+from fogactors.messages import DeadLetter, DeadLetterUpdate
+from fogactors.tasks.deadletter import publish_dead_letter, publish_update
+from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried, TaskStarted
 from fogactors.tasks.retry import Retry, RetryPolicy
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import eventually, fog
-from fogactors.wire.topology import PARKED, retry_exchange
+from fogactors.wire.topology import DLQ_STREAM, retry_exchange
 
 pytestmark = pytest.mark.asyncio
 
@@ -125,7 +125,7 @@ async def test_a_delivery_that_never_runs_uses_no_failure():
         handle = await system.submit(charge, 7)
         await eventually(lambda: system.ready("tasks.normal") == 0, "it waits in the executor")
         system.executor().stop()  # which hands it back; the next one takes it
-        await system.recorder.wait_for(TaskHandedBack, task_id=handle.id)
+        await system.recorder.wait_for(TaskRequeued, task_id=handle.id)
         for gate in gates:
             gate.set()
         system.advance(60)
@@ -298,7 +298,7 @@ async def test_all_times_are_from_one_clock():
         before = system.now()
         await (await system.submit(charge.options(delay_s=DAY_S), 1)).result(timeout=5)
         next_day = await (await system.submit(charge, 2)).outcome(timeout=5)
-        ends = system.recorder.of(TaskEnded)
+        ends = system.recorder.of(TaskFinished)
         for each in (next_day.created, next_day.finished, ends[0].at, system.now()):
             assert each - before > timedelta(hours=20)
 
@@ -333,13 +333,13 @@ async def test_an_edited_dead_letter_appears_once():
     async with fog(roles=("tier-executor",)) as system:
         letter = await dead_letter(system, attempts=1)
         edited = await dead_letter(system, revision=1, attempts=2)
-        await publish_fate(system.bus, DeadLetterFate(id=letter.id, state="replayed", at=system.now()), timeout=1)
+        await publish_update(system.bus, DeadLetterUpdate(id=letter.id, state="replayed", at=system.now()), timeout=1)
         again = await dead_letter(system, generation=1)
         assert list(system.dead_letters) == [edited, again]
-        assert system.ready(PARKED) == 4
+        assert system.ready(DLQ_STREAM) == 4
 
 
 async def dead_letter(system, **fields):
     letter = DeadLetter(id="a-1", reason="failed", body=b"x", first=system.now(), last=system.now(), **fields)
-    await publish_letter(system.bus, PARKED, letter, timeout=1)
+    await publish_dead_letter(system.bus, DLQ_STREAM, letter, timeout=1)
     return letter

@@ -19,7 +19,7 @@ from msgspec import Raw
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.listener import MAX_PENDING
-from fogactors.messages import Beat, ClusterChange, Task
+from fogactors.messages import ClusterChange, Heartbeat, TaskMessage
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.instance import Instance
 from fogactors.tasks.history import HistoryWriter
@@ -346,7 +346,9 @@ def assert_harmless(response):
 
 async def test_hostile_names_and_arguments_are_shown_as_text(up, operator):
     ids = {"id": EVIL, "causation_id": EVIL, "traceparent": EVIL}
-    task = Task(name=EVIL, args=Raw(msgspec.json.encode({EVIL: EVIL})), created=datetime(1, 1, 1, tzinfo=UTC), **ids)
+    task = TaskMessage(
+        name=EVIL, args=Raw(msgspec.json.encode({EVIL: EVIL})), created=datetime(1, 1, 1, tzinfo=UTC), **ids
+    )
     bus, queues = AmqpBus(up.services.amqp_url, name=EVIL), (Queue("events.evil"),)
     await bus.open()
     try:
@@ -357,7 +359,7 @@ async def test_hostile_names_and_arguments_are_shown_as_text(up, operator):
         (raises,) = await up.submit(shop.refund, EVIL)
         async with open_store(up.services) as store:
             now, history = store.clock.now(), HistoryWriter(store, f"{EVIL}/{EVIL}")
-            write_beat(store, Beat(node=EVIL, role=EVIL, at=now, clock_skew_s=99), 60)
+            write_beat(store, Heartbeat(node=EVIL, role=EVIL, at=now, clock_skew_s=99), 60)
             await store.history.append(b"\xc1 no chunk")
             history.add(task, EVIL, "retrying", now, now)
             await history.write()

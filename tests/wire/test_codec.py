@@ -9,15 +9,15 @@ import pytest
 from msgspec import Raw
 
 from fogactors.errors import WireError
-from fogactors.messages import Event, Task, TaskResult
+from fogactors.messages import EventMessage, TaskMessage, TaskResult
 from fogactors.wire import JSON, MSGPACK, decode, encode
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 TASK = b'{"schema":"task/1","id":"a-1","name":"n","created":"2026-01-02T03:04:05Z"}'
 
 
-def task(**more) -> Task:
-    return Task(id="a-1", name="n", created=AT, **more)
+def task(**more) -> TaskMessage:
+    return TaskMessage(id="a-1", name="n", created=AT, **more)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def task(**more) -> Task:
 )
 def test_an_invalid_body_raises_a_short_wire_error(body, says):
     with pytest.raises(WireError) as caught:
-        decode(body, Task)
+        decode(body, TaskMessage)
     assert says in str(caught.value)
     assert "\n" not in str(caught.value)
     assert len(str(caught.value)) < 500
@@ -53,33 +53,33 @@ def test_an_invalid_body_raises_a_short_wire_error(body, says):
 @pytest.mark.parametrize("body", [b"", b"\xc1", msgspec.msgpack.encode({"schema": "event/1"})])
 def test_invalid_messagepack_raises_a_wire_error(body):
     with pytest.raises(WireError, match="Task: "):
-        decode(body, Task, MSGPACK)
+        decode(body, TaskMessage, MSGPACK)
 
 
 def test_messagepack_without_a_json_form_names_the_field():
     body = msgspec.msgpack.encode({"id": "a", "name": "n", "created": AT, "args": msgspec.msgpack.Ext(5, b"x")})
     with pytest.raises(WireError, match=r"at `\$\.args`"):
-        decode(body, Task, MSGPACK)
+        decode(body, TaskMessage, MSGPACK)
 
 
 @pytest.mark.parametrize("version", ["task/2", "task/17"])
 def test_later_schema_versions_are_accepted(version):
-    assert decode(TASK.replace(b"task/1", version.encode()), Task).schema == version
+    assert decode(TASK.replace(b"task/1", version.encode()), TaskMessage).schema == version
 
 
 def test_a_body_without_a_schema_is_accepted():
-    assert decode(TASK.replace(b'"schema":"task/1",', b""), Task).id == "a-1"
+    assert decode(TASK.replace(b'"schema":"task/1",', b""), TaskMessage).id == "a-1"
 
 
 @pytest.mark.parametrize("content_type", [JSON, "", "Application/JSON; charset=utf-8"])
 def test_content_types_that_mean_json(content_type):
-    assert decode(TASK, Task, content_type).id == "a-1"
+    assert decode(TASK, TaskMessage, content_type).id == "a-1"
 
 
 @pytest.mark.parametrize("content_type", ["text/plain", "application/x-python-serialize"])
 def test_unknown_content_types(content_type):
     with pytest.raises(WireError, match="unknown content type"):
-        decode(TASK, Task, content_type)
+        decode(TASK, TaskMessage, content_type)
     with pytest.raises(WireError, match="unknown content type"):
         encode(task(), content_type)
 
@@ -89,14 +89,14 @@ def test_raw_fields_are_json_in_memory_whatever_the_wire():
     sent = task(args=args)
     body = encode(sent, MSGPACK)
     assert msgspec.msgpack.decode(body)["args"] == {"path": "/x", "n": [1, 2.5, None, True]}
-    assert bytes(decode(body, Task, MSGPACK).args) == bytes(args)
+    assert bytes(decode(body, TaskMessage, MSGPACK).args) == bytes(args)
     assert sent.args is args
 
 
 def test_raw_defaults_are_omitted_from_messagepack():
     body = encode(task(), MSGPACK)
     assert "args" not in msgspec.msgpack.decode(body)
-    assert bytes(decode(body, Task, MSGPACK).args) == b"{}"
+    assert bytes(decode(body, TaskMessage, MSGPACK).args) == b"{}"
 
 
 def test_an_absent_value_stays_absent():
@@ -114,7 +114,7 @@ def test_times_are_written_in_utc():
 
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
 def test_encoding_a_time_without_an_offset_fails(content_type):
-    bad = Event(event_id="e", event_type="a.b.c", timestamp=datetime(2026, 1, 2), source="s")
+    bad = EventMessage(event_id="e", event_type="a.b.c", timestamp=datetime(2026, 1, 2), source="s")
     with pytest.raises(WireError, match=r"without an offset - at `\$\.timestamp`"):
         encode(bad, content_type)
 

@@ -12,21 +12,21 @@ import pytest
 from msgspec import Raw
 
 from fogactors.messages import (
-    Beat,
     ClusterChange,
     Control,
     ControlReply,
     DeadLetter,
-    DeadLetterFate,
+    DeadLetterUpdate,
     ErrorInfo,
-    Event,
-    LaneTotals,
+    EventMessage,
+    Heartbeat,
+    Histogram,
     NodeMetrics,
     ProcessTotals,
+    QueueTotals,
     RpcReply,
     RpcRequest,
-    Spread,
-    Task,
+    TaskMessage,
     TaskResult,
     TierLoad,
 )
@@ -37,8 +37,8 @@ LATER = datetime(2026, 1, 2, 3, 4, 6, 250_000, tzinfo=UTC)
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 MESSAGES = {
-    "task-minimal": Task(id="a-1", name="files.digest", created=AT),
-    "task-full": Task(
+    "task-minimal": TaskMessage(id="a-1", name="files.digest", created=AT),
+    "task-full": TaskMessage(
         id="a-1",
         name="files.digest",
         args=Raw(b'{"path":"/x"}'),
@@ -63,10 +63,10 @@ MESSAGES = {
         origin="tasks.high_priority.heavy",
         reply_to="reply.a",
     ),
-    "task-of-a-queue": Task(
+    "task-of-a-queue": TaskMessage(
         id="a-1", name="paper", priority="high", level=7, created=AT, origin="work.research.tasks.high"
     ),
-    "task-of-a-flow": Task(id="a-1.flow.3", name="total", created=AT, after=-1, parameter="sizes"),
+    "task-of-a-flow": TaskMessage(id="a-1.flow.3", name="total", created=AT, after=-1, parameter="sizes"),
     "result-minimal": TaskResult(task_id="a-1", name="files.digest", state="succeeded", finished=AT),
     "result-full": TaskResult(
         task_id="a-1",
@@ -83,8 +83,8 @@ MESSAGES = {
         correlation_id="c",
         traceparent=TRACE,
     ),
-    "event-minimal": Event(event_id="e-1", event_type="shop.order.paid", timestamp=AT, source="shop"),
-    "event-full": Event(
+    "event-minimal": EventMessage(event_id="e-1", event_type="shop.order.paid", timestamp=AT, source="shop"),
+    "event-full": EventMessage(
         event_id="e-1",
         event_type="shop.order.paid",
         timestamp=LATER,
@@ -114,12 +114,12 @@ MESSAGES = {
         correlation_id="c",
         traceparent=TRACE,
     ),
-    "dead_letter_fate-minimal": DeadLetterFate(id="d-1", state="purged", at=AT),
-    "dead_letter_fate-full": DeadLetterFate(
+    "dead_letter_fate-minimal": DeadLetterUpdate(id="d-1", state="purged", at=AT),
+    "dead_letter_fate-full": DeadLetterUpdate(
         id="d-1", generation=1, state="replayed", at=LATER, by="edge-1/dlq-reaper", replayed_as=3
     ),
-    "beat-minimal": Beat(node="edge-1", role="executor", at=AT),
-    "beat-full": Beat(
+    "beat-minimal": Heartbeat(node="edge-1", role="executor", at=AT),
+    "beat-full": Heartbeat(
         node="edge-1",
         role="executor",
         at=LATER,
@@ -156,7 +156,7 @@ MESSAGES = {
         incarnation="b",
         seq=2,
         resident_mb=60,
-        store_away=True,
+        store_unavailable=True,
         stopped=True,
         restarts=1,
         loop_blocks=7,
@@ -168,22 +168,24 @@ MESSAGES = {
         broker_exits=6,
         queues={"dlq": 4},
         bounds_s=[0.5],
-        lanes=[LaneTotals(tier="light", priority="high", wait=Spread(counts=[0, 0]), run=Spread(counts=[0, 0]))],
+        queue_totals=[
+            QueueTotals(tier="light", priority="high", wait=Histogram(counts=[0, 0]), run=Histogram(counts=[0, 0]))
+        ],
     ),
-    "lane-minimal": LaneTotals(tier="light", priority="high", wait=Spread(counts=[0]), run=Spread(counts=[0])),
-    "lane-full": LaneTotals(
+    "lane-minimal": QueueTotals(tier="light", priority="high", wait=Histogram(counts=[0]), run=Histogram(counts=[0])),
+    "lane-full": QueueTotals(
         tier="light",
         priority="low",
         started=1,
         ended={"succeeded": 2},
         retried=3,
-        handed_back=4,
+        requeued=4,
         crashed=5,
-        wait=Spread(counts=[1], sum_s=0.5),
-        run=Spread(counts=[2], sum_s=1.5),
+        wait=Histogram(counts=[1], sum_s=0.5),
+        run=Histogram(counts=[2], sum_s=1.5),
     ),
-    "spread-minimal": Spread(counts=[0, 1]),
-    "spread-full": Spread(counts=[0, 1], sum_s=2.5),
+    "spread-minimal": Histogram(counts=[0, 1]),
+    "spread-full": Histogram(counts=[0, 1], sum_s=2.5),
     "control-minimal": Control(id="o-1", command="ping", at=AT),
     "control-full": Control(
         id="o-1",

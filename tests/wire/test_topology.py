@@ -19,7 +19,7 @@ from fogactors.wire import (
     task_key,
     task_queue,
 )
-from fogactors.wire.topology import RETRY_STEPS_S, Family, due_queue, is_delay_queue
+from fogactors.wire.topology import RETRY_STEPS_S, QueueFamily, due_queue, is_delay_queue
 from fogactors.wire.work import declared_work, priority_of, work_delay_queue, work_queue, work_topology
 
 EXCHANGES = {
@@ -257,8 +257,8 @@ FULL = Policy(overflow="reject-publish", dead_letter_exchange="dlx", dead_letter
             "at-least-once needs",
         ),
         (Topology(queues=(Queue("q", policy=Policy(delivery_limit=0)),)), "discards silently"),
-        (Topology(families=(Family("q.", Policy(delivery_limit=0)),)), r"q\.\*': a delivery limit"),
-        (Topology(families=(Family("events.", Policy()),)), "family 'events.' is defined twice"),
+        (Topology(families=(QueueFamily("q.", Policy(delivery_limit=0)),)), r"q\.\*': a delivery limit"),
+        (Topology(families=(QueueFamily("events.", Policy()),)), "family 'events.' is defined twice"),
         (Topology(queues=(Queue("q", policy=Policy(dead_letter_exchange="gone")),)), "'gone' is unknown"),
     ],
 )

@@ -191,7 +191,7 @@ class MessageQueueClient:
         Raises:
             ConfigError: The event type is invalid.
         """
-        event = messages.Event(
+        event = messages.EventMessage(
             event_id=str(uuid4()),
             event_type=event_type or routing_key,
             timestamp=datetime.now(UTC),
@@ -216,7 +216,7 @@ class MessageQueueClient:
             ConfigError: The type or the priority is invalid.
             QueueFull, MessageTooLarge: The task was rejected.
         """
-        task = messages.Task(
+        task = messages.TaskMessage(
             id=str(uuid4()),
             name=task_type or queue_name,
             args=Raw(_to_json(task_data)),

@@ -22,7 +22,7 @@ from typing import Any, Final, Literal
 import anyio
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import BY_CLIENT, Channel, Connection, start_timeout
+from fogactors.bus.amqp.connection import BY_CLIENT, AmqpChannel, AmqpConnection, start_timeout
 from fogactors.bus.amqp.consumer import AmqpConsumer
 from fogactors.bus.amqp.login import connect
 from fogactors.bus.amqp.publisher import Publish, Publisher, Sender
@@ -71,8 +71,8 @@ class AmqpBus:
         self._rng = random.Random()  # noqa: S311 - which host to try first
         self._last_good: int | None = None
         self._lost_host: int | None = None
-        self._publishing: Connection | None = None
-        self._consuming: Connection | None = None
+        self._publishing: AmqpConnection | None = None
+        self._consuming: AmqpConnection | None = None
         self._publisher: Publisher | None = None
         self._sender: Sender | None = None
         self._publisher_lock = anyio.Lock()
@@ -147,7 +147,7 @@ class AmqpBus:
 
     async def _open_host(self, index: int, timeout: float) -> None:
         deadline = anyio.current_time() + timeout
-        pair: list[Connection] = []
+        pair: list[AmqpConnection] = []
         try:
             for purpose in ("publish", "consume"):
                 name, rest = f"{self.name} ({purpose})", max(0.0, deadline - anyio.current_time())
@@ -325,7 +325,7 @@ class AmqpBus:
             raise
         return consumer
 
-    def _connected(self, purpose: str) -> Connection:
+    def _connected(self, purpose: str) -> AmqpConnection:
         if self._consuming is None or self._consuming.close_reason is not None:
             raise BusUnavailable(f"{purpose}: not connected")
         return self._consuming
@@ -333,8 +333,8 @@ class AmqpBus:
     # -- queues
 
     @asynccontextmanager
-    async def _channel(self, purpose: str) -> AsyncGenerator[Channel]:
-        channel = Channel(self._connected(purpose), purpose)
+    async def _channel(self, purpose: str) -> AsyncGenerator[AmqpChannel]:
+        channel = AmqpChannel(self._connected(purpose), purpose)
         try:
             with _written(purpose):
                 await channel.open()

@@ -58,14 +58,14 @@ class CloseReason:
 BY_CLIENT: Final = CloseReason("closed by this client", by_client=True)
 
 
-class Channel:
+class AmqpChannel:
     """A channel: sends methods, waits for their replies, and puts incoming messages together.
 
     The broker closes a channel for any mistake, so every use has a channel of its own. `purpose` begins each error
     text.
     """
 
-    def __init__(self, connection: Connection, purpose: str) -> None:
+    def __init__(self, connection: AmqpConnection, purpose: str) -> None:
         self.connection = connection
         self.purpose = purpose
         self.close_reason = connection.close_reason
@@ -177,7 +177,7 @@ class Channel:
         """Handle a complete message. `method` and `header` are the payloads of its first two frames."""
 
 
-class ControlChannel(Channel):
+class ControlChannel(AmqpChannel):
     """Channel 0, which is about the connection itself."""
 
     def on_method(self, payload: bytes) -> None:
@@ -195,7 +195,7 @@ class ControlChannel(Channel):
                 super().on_method(payload)
 
 
-class Connection(asyncio.Protocol):
+class AmqpConnection(asyncio.Protocol):
     """A socket and its channels. `fogactors.bus.amqp.login.connect` opens one."""
 
     def __init__(self, address: str) -> None:
@@ -216,7 +216,7 @@ class Connection(asyncio.Protocol):
         """Called when `is_writable` may have become true."""
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader()
-        self._channels: dict[int, Channel] = {}
+        self._channels: dict[int, AmqpChannel] = {}
         self._channel_max = 0
         self._last_number = 0
         self.control = ControlChannel(self, address)
@@ -246,7 +246,7 @@ class Connection(asyncio.Protocol):
 
     # -- channels
 
-    def add(self, channel: Channel) -> int:
+    def add(self, channel: AmqpChannel) -> int:
         """Register a channel and return its number.
 
         The first is the control channel, number 0. The others take the numbers in turn, so that a late frame for a
@@ -260,7 +260,7 @@ class Connection(asyncio.Protocol):
         self._channels[number] = channel
         return number
 
-    def remove(self, channel: Channel) -> None:
+    def remove(self, channel: AmqpChannel) -> None:
         self._channels.pop(channel.number, None)
         resolve(channel.closed, None)
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, cast
 
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import Channel, CloseReason, Connection
+from fogactors.bus.amqp.connection import AmqpChannel, AmqpConnection, CloseReason
 from fogactors.bus.amqp.frames import TAG_AND_FLAG, ack_frame, has_headers, is_json, read_method, read_properties
 from fogactors.bus.base import BusStats, Death, DeliveryHandler, LostHandler, fits_property
 from fogactors.errors import BusUnavailable
@@ -25,7 +25,7 @@ _DELIVER: Final = commands.Basic.Deliver.index.to_bytes(4)
 _CANCEL: Final = commands.Basic.Cancel.index.to_bytes(4)
 
 
-class AmqpConsumer(Channel):
+class AmqpConsumer(AmqpChannel):
     """A `fogactors.bus.base.Consumer`: a subscription and its channel.
 
     When the broker cancels the consumer, the channel is closed too. On RabbitMQ 4.3 a late ack on such a channel
@@ -34,7 +34,7 @@ class AmqpConsumer(Channel):
 
     def __init__(
         self,
-        connection: Connection,
+        connection: AmqpConnection,
         queue: str,
         on_delivery: DeliveryHandler,
         on_lost: LostHandler | None,

@@ -10,7 +10,7 @@ import anyio
 from pamqp import commands
 from pamqp.common import FieldTable
 
-from fogactors.bus.amqp.connection import Connection, describe, start_timeout
+from fogactors.bus.amqp.connection import AmqpConnection, describe, start_timeout
 from fogactors.bus.amqp.frames import PROTOCOL_HEADER, NotAmqp
 from fogactors.bus.hosts import Hosts
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
@@ -25,7 +25,7 @@ CAPABILITIES: Final[FieldTable] = {
 """RabbitMQ's extensions to AMQP that we support. It uses only those that a client names."""
 
 
-async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, timeout: float) -> Connection:
+async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, timeout: float) -> AmqpConnection:
     """Connect to one host and log in.
 
     Args:
@@ -39,7 +39,7 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
     """
     host, port = hosts.hosts[index]
     address = f"{host}:{port}"
-    connection, late = Connection(address), "did not answer"
+    connection, late = AmqpConnection(address), "did not answer"
     with anyio.CancelScope() as scope:
         timer = start_timeout(connection.loop.time() + timeout, scope.cancel)
         try:
@@ -58,7 +58,7 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
     raise BusUnavailable(f"{address}: {late} within {round(timeout, 2):g} s")
 
 
-async def _open_socket(connection: Connection, hosts: Hosts, host: str, port: int) -> None:
+async def _open_socket(connection: AmqpConnection, hosts: Hosts, host: str, port: int) -> None:
     address = connection.control.purpose
     tls = _tls_context(dict(hosts.options), address) if hosts.scheme == "amqps" else None
     try:
@@ -85,7 +85,7 @@ def _tls_context(options: dict[str, str], address: str) -> ssl.SSLContext:
     return context
 
 
-async def _shake_hands(connection: Connection, hosts: Hosts, name: str, heartbeat_s: int) -> None:
+async def _shake_hands(connection: AmqpConnection, hosts: Hosts, name: str, heartbeat_s: int) -> None:
     control = connection.control
     connection.write(PROTOCOL_HEADER)
     start = await control.wait_reply()

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import REPLY_S, Channel, CloseReason, Connection, Timeouts, resolve
+from fogactors.bus.amqp.connection import REPLY_S, AmqpChannel, AmqpConnection, CloseReason, Timeouts, resolve
 from fogactors.bus.amqp.frames import TAG_AND_FLAG, body_frames, publish_frames, read_method, read_properties
 from fogactors.bus.base import Message
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
@@ -52,10 +52,10 @@ class Publish:
         return BusUnavailable(f"{self}: {why}{hint}", unsent=self.message, sent=self.sent)
 
 
-class Publisher(Channel):
+class Publisher(AmqpChannel):
     """The channel that all publishes of a bus share."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: AmqpConnection) -> None:
         super().__init__(connection, "open a channel to publish")
         self._last_tag = 0
         self._unconfirmed: dict[int, Publish] = {}
@@ -159,11 +159,11 @@ class Publisher(Channel):
             resolve(it.outcome, _blame(it, reason))
 
 
-class Sender(Channel):
+class Sender(AmqpChannel):
     """The channel for messages that nobody waits for. It has no confirms, which cost the broker and us as much as the
     messages."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: AmqpConnection) -> None:
         super().__init__(connection, "open a channel to send")
         self._is_open = False
 

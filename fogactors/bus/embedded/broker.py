@@ -14,12 +14,12 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
 from fogactors.bus.base import BusStats, DeliveryHandler, LostHandler, Message, QueueInfo
-from fogactors.bus.embedded.channel import Connection, MemoryDelivery, Stored, Subscription
+from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, StoredMessage
 from fogactors.bus.embedded.faults import Faults
 from fogactors.bus.embedded.idle import IdleSkipper
 from fogactors.bus.embedded.log import QueueLog
-from fogactors.bus.embedded.queue import DeadLetter, MemoryQueue, Pump, is_cycle
-from fogactors.bus.embedded.routing import HeadersRoutes, Routes
+from fogactors.bus.embedded.queue import MemoryQueue, PendingDeadLetter, Pump, is_cycle
+from fogactors.bus.embedded.routing import HeadersRouter, Router
 from fogactors.bus.embedded.stream import MemoryStream
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import Timers
@@ -33,7 +33,7 @@ from fogactors.errors import (
     Unroutable,
 )
 from fogactors.journal import Journal
-from fogactors.wire.topology import RPC_PREFIX, Binding, Exchange, Family, Policy, Queue, Topology
+from fogactors.wire.topology import RPC_PREFIX, Binding, Exchange, Policy, Queue, QueueFamily, Topology
 
 
 def _loop_time() -> float:
@@ -88,11 +88,11 @@ class MemoryBroker:
         self._timers = Timers(clock)
         self._pump = Pump()
         self._retry_s = dead_letter_retry_s
-        self._exchanges: dict[str, Routes] = {}
+        self._exchanges: dict[str, Router] = {}
         self._queues: dict[str, MemoryQueue | MemoryStream] = {}
-        self._families: list[Family] = []
+        self._families: list[QueueFamily] = []
         self._idle = IdleSkipper(self._queues, self._pump, self._timers, skip)
-        self._connections: dict[Connection, None] = {}
+        self._connections: dict[MemoryConnection, None] = {}
         self._ids = count(1)
         self._group: OwnedTaskGroup | None = None
         self._log: QueueLog | None = None
@@ -203,7 +203,7 @@ class MemoryBroker:
         for exchange in topology.exchanges:
             there = self._exchanges.get(exchange.name)
             if there is None:
-                kind = HeadersRoutes if exchange.type == "headers" else Routes
+                kind = HeadersRouter if exchange.type == "headers" else Router
                 there = self._exchanges[exchange.name] = kind(exchange, auto_delete=auto_delete)
             if there.type != exchange.type:
                 raise TopologyMismatch(f"exchange {exchange.name!r} is {there.type}, not {exchange.type}")
@@ -303,7 +303,7 @@ class MemoryBroker:
         """End a client's connections, as a crash of its process would. Return their number."""
         return self._drop([each for each in self._connections if each.name == name], reason)
 
-    def exchange(self, name: str) -> Routes | None:
+    def exchange(self, name: str) -> Router | None:
         """Return an exchange, or `None` if it does not exist."""
         return self._exchanges.get(name)
 
@@ -382,7 +382,7 @@ class MemoryBroker:
         """Return a context to enter while a publish waits for its connection or its confirm."""
         return self._idle
 
-    def connect(self, name: str, stats: BusStats) -> Connection:
+    def connect(self, name: str, stats: BusStats) -> MemoryConnection:
         """Open a connection. Raises `BusUnavailable` while the broker is down or not entered."""
         if not self.running:
             raise BusUnavailable("the embedded broker does not run; open it with `async with MemoryBroker()`")
@@ -390,11 +390,11 @@ class MemoryBroker:
             raise BusUnavailable(self.faults.down_reason)
         if self.faults.login_refused is not None:
             raise AccessRefused(self.faults.login_refused)
-        connection = Connection(name, stats)
+        connection = MemoryConnection(name, stats)
         self._connections[connection] = None
         return connection
 
-    def disconnect(self, connection: Connection, reason: str, *, by_client: bool) -> None:
+    def disconnect(self, connection: MemoryConnection, reason: str, *, by_client: bool) -> None:
         """End a connection. Idempotent."""
         if connection not in self._connections:
             return
@@ -423,7 +423,7 @@ class MemoryBroker:
         message_id = message.message_id or f"m-{next(self._ids)}"
         refused: list[str] = []
         for name in names:
-            stored = Stored(message, message_id, exchange, key)
+            stored = StoredMessage(message, message_id, exchange, key)
             if self.faults.take_refusal(name) or not self._queues[name].offer(stored):
                 refused.append(name)
         if refused:
@@ -431,7 +431,7 @@ class MemoryBroker:
 
     def subscribe(
         self,
-        connection: Connection,
+        connection: MemoryConnection,
         name: str,
         on_delivery: DeliveryHandler,
         *,
@@ -439,14 +439,14 @@ class MemoryBroker:
         priority: int,
         on_lost: LostHandler | None,
         offset: int | Literal["first", "next"] | None,
-    ) -> Subscription:
+    ) -> MemoryConsumer:
         queue = self.queue(name)
         self._check_access(connection, queue)
         if prefetch < 1:
             raise ValueError(f"prefetch must be at least 1, not {prefetch}")
         if offset is not None and not queue.is_stream:
             raise ValueError(f"an offset is for streams only, and {name!r} is a queue")
-        subscription = Subscription(
+        subscription = MemoryConsumer(
             connection, queue, on_delivery, prefetch=prefetch, priority=priority, on_lost=on_lost
         )
         if isinstance(queue, MemoryStream):
@@ -455,13 +455,13 @@ class MemoryBroker:
             queue.attach(subscription)
         return subscription
 
-    def get(self, connection: Connection, name: str) -> MemoryDelivery | None:
+    def get(self, connection: MemoryConnection, name: str) -> MemoryDelivery | None:
         """Take one message from a queue without a consumer. Its subscription ends when it is settled."""
         queue = self.queue(name, connection)
         if isinstance(queue, MemoryStream):
             raise BusError(f"{name!r} is a stream, which only a consumer can read")
         got: list[Any] = []
-        subscription = Subscription(connection, queue, got.append, prefetch=1, priority=0, is_consumer=False)
+        subscription = MemoryConsumer(connection, queue, got.append, prefetch=1, priority=0, is_consumer=False)
         queue.attach(subscription)
         subscription.stop()
         if not got:
@@ -470,7 +470,11 @@ class MemoryBroker:
         return got[0]
 
     def declare_exclusive(
-        self, connection: Connection, name: str, bindings: tuple[tuple[str, str], ...], policy: Policy | None = None
+        self,
+        connection: MemoryConnection,
+        name: str,
+        bindings: tuple[tuple[str, str], ...],
+        policy: Policy | None = None,
     ) -> str:
         """Create a queue for this connection only, and return its name. An empty name lets the broker choose one."""
         name = name or f"amq.gen-{next(self._ids)}"
@@ -485,7 +489,7 @@ class MemoryBroker:
             each.bind(key, name)
         return name
 
-    def queue(self, name: str, connection: Connection | None = None) -> MemoryQueue | MemoryStream:
+    def queue(self, name: str, connection: MemoryConnection | None = None) -> MemoryQueue | MemoryStream:
         """Return a queue. Raises `QueueMissing`, or `AccessRefused` if it is exclusive to another connection."""
         queue = self._queues.get(name)
         if queue is None:
@@ -496,21 +500,21 @@ class MemoryBroker:
 
     # -- inside
 
-    def _check_access(self, connection: Connection, queue: MemoryQueue | MemoryStream) -> None:
+    def _check_access(self, connection: MemoryConnection, queue: MemoryQueue | MemoryStream) -> None:
         if queue.exclusive_to is not None and queue.name not in connection.exclusive:
             raise AccessRefused(f"queue {queue.name!r} is exclusive to {queue.exclusive_to}")
 
     def _has_target(self, binding: Binding) -> bool:
         return binding.queue in (self._exchanges if binding.to_exchange else self._queues)
 
-    def _exchange(self, name: str) -> Routes:
+    def _exchange(self, name: str) -> Router:
         routes = self._exchanges.get(name)
         if routes is None:
             raise TopologyMismatch(f"there is no exchange {name!r} to bind to")
         return routes
 
     def _make(
-        self, queue: Queue, *, owner: Connection | None = None, auto_delete: bool = False
+        self, queue: Queue, *, owner: MemoryConnection | None = None, auto_delete: bool = False
     ) -> MemoryQueue | MemoryStream:
         made: MemoryQueue | MemoryStream
         if queue.type == "stream":
@@ -558,19 +562,19 @@ class MemoryBroker:
             waiting += [self._exchanges[each] for each in onward]
         return tuple(found)
 
-    def _dead_letter(self, letter: DeadLetter) -> bool:
+    def _dead_letter(self, letter: PendingDeadLetter) -> bool:
         """Route a dead letter. Return whether every target has it; without a target, false, as in RabbitMQ."""
         old = letter.stored
         names = self._route(letter.exchange, letter.key, old.message) or ()
         for name in names:
             if name in letter.taken:
                 continue
-            copy = Stored(old.message, old.message_id, letter.exchange, letter.key, old.deaths)
+            copy = StoredMessage(old.message, old.message_id, letter.exchange, letter.key, old.deaths)
             if is_cycle(old.deaths, name) or self._queues[name].offer(copy, forced=letter.forced):
                 letter.taken.add(name)
         return bool(names) and letter.taken.issuperset(names)
 
-    def _drop(self, connections: list[Connection], reason: str) -> int:
+    def _drop(self, connections: list[MemoryConnection], reason: str) -> int:
         for each in connections:
             self.disconnect(each, reason, by_client=False)
         return len(connections)

@@ -12,7 +12,7 @@ from fogactors.bus.base import BusStats, Death, DeliveryHandler, LostHandler, Me
 from fogactors.wire.topology import is_delay_queue
 
 
-class Outcome(Enum):
+class Settlement(Enum):
     """How a delivery is settled."""
 
     ACK = "ack"
@@ -33,7 +33,7 @@ class WireMessage(Message, frozen=True):
         return read_properties(self.header).get("headers", {}) if self.header else {}
 
 
-class Stored:
+class StoredMessage:
     """A message in a queue or stream.
 
     `id` is its number in the journal, `seq` its number of arrival there (a stream's offset). `returns` counts how often
@@ -54,7 +54,7 @@ class Stored:
         self.returns = 0
 
 
-class Source(Protocol):
+class MessageSource(Protocol):
     """A queue or a stream."""
 
     name: str
@@ -67,16 +67,16 @@ class Source(Protocol):
     @property
     def next_expiry(self) -> float | None: ...
     def serve(self) -> None: ...
-    def detach(self, subscription: Subscription) -> None: ...
-    def resumed(self, subscription: Subscription) -> None: ...
-    def settled(self, subscription: Subscription, stored: Stored, outcome: Outcome) -> None: ...
-    def returned(self, stored: list[Stored]) -> None: ...
+    def detach(self, subscription: MemoryConsumer) -> None: ...
+    def resumed(self, subscription: MemoryConsumer) -> None: ...
+    def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None: ...
+    def returned(self, stored: list[StoredMessage]) -> None: ...
 
 
 class MemoryDelivery:
     """Implements `fogactors.bus.base.Delivery`. Fields are copied, because a plain attribute is the fastest."""
 
-    def __init__(self, subscription: Subscription, tag: int, stored: Stored) -> None:
+    def __init__(self, subscription: MemoryConsumer, tag: int, stored: StoredMessage) -> None:
         message, source = stored.message, subscription.source
         self.subscription = subscription
         self.stored = stored
@@ -102,20 +102,20 @@ class MemoryDelivery:
         # Without the body, because payloads are never logged.
         return f"<delivery {self.message_id} of {self.queue}, {len(self.body)} bytes>"
 
-    def settle(self, outcome: Outcome) -> None:
+    def settle(self, outcome: Settlement) -> None:
         self.subscription.settle(self._tag, outcome)
 
     async def ack(self) -> None:
-        self.settle(Outcome.ACK)
+        self.settle(Settlement.ACK)
 
     async def reject(self) -> None:
-        self.settle(Outcome.REJECT)
+        self.settle(Settlement.REJECT)
 
     async def requeue(self) -> None:
-        self.settle(Outcome.REQUEUE)
+        self.settle(Settlement.REQUEUE)
 
 
-class Subscription:
+class MemoryConsumer:
     """A consumer with a channel of its own. Implements `fogactors.bus.base.Consumer`.
 
     `in_ring` is true while it waits in its queue's ring of consumers; `next_offset` is its position in a stream.
@@ -124,8 +124,8 @@ class Subscription:
 
     def __init__(
         self,
-        connection: Connection,
-        source: Source,
+        connection: MemoryConnection,
+        source: MessageSource,
         on_delivery: DeliveryHandler,
         *,
         prefetch: int,
@@ -143,7 +143,7 @@ class Subscription:
         self.next_offset = 0
         self._on_delivery = on_delivery
         self._on_lost = on_lost
-        self._unsettled: dict[int, Stored] = {}
+        self._unsettled: dict[int, StoredMessage] = {}
         self._tag = 0
         connection.subscriptions[self] = None
 
@@ -160,7 +160,7 @@ class Subscription:
     def has_unsettled(self) -> bool:
         return bool(self._unsettled)
 
-    def assign(self, stored: Stored) -> MemoryDelivery:
+    def assign(self, stored: StoredMessage) -> MemoryDelivery:
         """Count a message against the prefetch. The queue calls `hand_over` once its own state is consistent."""
         self._tag += 1
         self._unsettled[self._tag] = stored
@@ -170,7 +170,7 @@ class Subscription:
     def hand_over(self, delivery: MemoryDelivery) -> None:
         self._on_delivery(delivery)
 
-    def settle(self, tag: int, outcome: Outcome) -> None:
+    def settle(self, tag: int, outcome: Settlement) -> None:
         stored = self._unsettled.pop(tag, None)
         if stored is None:
             self.connection.stats.stale_settles += 1
@@ -216,7 +216,7 @@ class Subscription:
             self.notify_lost(reason)
 
 
-class Connection:
+class MemoryConnection:
     """The connection of one client. When it ends, its unsettled messages return to their queues.
 
     `exclusive` names the queues that are deleted with it. `reason` is why it ended, `None` while it is open; `lost` is
@@ -226,7 +226,7 @@ class Connection:
     def __init__(self, name: str, stats: BusStats) -> None:
         self.name = name
         self.stats = stats
-        self.subscriptions: dict[Subscription, None] = {}
+        self.subscriptions: dict[MemoryConsumer, None] = {}
         self.exclusive: list[str] = []
         self.reason: str | None = None
         self.lost = False

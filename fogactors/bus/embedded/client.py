@@ -19,7 +19,7 @@ from fogactors.bus.base import (
     QueueInfo,
 )
 from fogactors.bus.embedded.broker import MemoryBroker
-from fogactors.bus.embedded.channel import Connection
+from fogactors.bus.embedded.channel import MemoryConnection
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueMissing
 from fogactors.wire.topology import Policy, Topology
 
@@ -46,7 +46,7 @@ class MemoryBus:
         self.stats = BusStats()
         self._broker = broker
         self._max_body = max_body
-        self._connection: Connection | None = None
+        self._connection: MemoryConnection | None = None
         self._opened = anyio.Event()
         self._turn = 0
 
@@ -186,7 +186,7 @@ class MemoryBus:
         """
         return self._broker.declare_exclusive(self._require(), name, bindings, Policy(max_length=max_length))
 
-    def _require(self) -> Connection:
+    def _require(self) -> MemoryConnection:
         connection = self._connection
         if connection is None:
             raise BusUnavailable("not connected")
@@ -194,7 +194,7 @@ class MemoryBus:
             raise BusUnavailable(f"not connected: {connection.reason}")
         return connection
 
-    async def _wait_connection(self, message: Message, timeout: float) -> tuple[Connection, float]:
+    async def _wait_connection(self, message: Message, timeout: float) -> tuple[MemoryConnection, float]:
         """Wait for a connection. Return it with the remaining seconds."""
         with self._broker.publish_waits(), anyio.move_on_after(timeout) as scope:
             await self.wait_open()
@@ -203,7 +203,7 @@ class MemoryBus:
         except BusUnavailable as error:
             raise BusUnavailable(f"{error}; waited {timeout:g} s", unsent=message) from None
 
-    async def _await_confirm(self, connection: Connection, message: Message, delay_s: float, rest: float) -> None:
+    async def _await_confirm(self, connection: MemoryConnection, message: Message, delay_s: float, rest: float) -> None:
         with self._broker.publish_waits(), anyio.move_on_after(min(delay_s, rest)):
             await connection.ended.wait()
         if connection.reason is not None:

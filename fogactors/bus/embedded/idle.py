@@ -13,7 +13,7 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
-from fogactors.bus.embedded.channel import Source
+from fogactors.bus.embedded.channel import MessageSource
 from fogactors.bus.embedded.queue import Pump
 from fogactors.core.timers import Timers
 
@@ -32,7 +32,7 @@ class IdleSkipper:
     """
 
     def __init__(
-        self, queues: Mapping[str, Source], pump: Pump, timers: Timers, skip: Callable[[float], None] | None
+        self, queues: Mapping[str, MessageSource], pump: Pump, timers: Timers, skip: Callable[[float], None] | None
     ) -> None:
         self._queues = queues
         self._pump = pump

@@ -13,9 +13,9 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Death
-from fogactors.bus.embedded.channel import Stored, WireMessage
+from fogactors.bus.embedded.channel import StoredMessage, WireMessage
 from fogactors.journal import DEFAULT_PRIORITY, Journal, SavedMessage
-from fogactors.wire.topology import Binding, Exchange, Family, Queue, Topology
+from fogactors.wire.topology import Binding, Exchange, Queue, QueueFamily, Topology
 
 T = TypeVar("T")
 
@@ -50,13 +50,13 @@ class QueueLog:
 
     # -- for the queues
 
-    def added(self, queue: str, stored: Stored, priority: int = DEFAULT_PRIORITY) -> None:
+    def added(self, queue: str, stored: StoredMessage, priority: int = DEFAULT_PRIORITY) -> None:
         stored.id = self._last = next(self._ids)
         record = msgspec.msgpack.encode((stored.exchange, stored.key, stored.message_id, stored.message, stored.deaths))
         expires = stored.expires + self._ahead_s if isfinite(stored.expires) else None
         self.journal.add(SavedMessage(stored.id, queue, stored.seq, expires, record, priority))
 
-    def delivered(self, stored: Stored) -> None:
+    def delivered(self, stored: StoredMessage) -> None:
         self.journal.mark_delivered(stored.id, stored.returns)
 
     def gone(self, id: int) -> None:  # noqa: A002
@@ -67,7 +67,7 @@ class QueueLog:
         """Forget all messages of a queue."""
         self.journal.remove_queue(queue, self._last)
 
-    def read(self, ids: Sequence[int], found: Callable[[int, dict[int, Stored]], None]) -> None:
+    def read(self, ids: Sequence[int], found: Callable[[int, dict[int, StoredMessage]], None]) -> None:
         """Read messages, and call a function with the last id that was looked for, and the messages by their ids."""
         self.journal.read(ids, lambda last, saved: found(last, {each.id: self._stored(each) for each in saved}))
 
@@ -88,7 +88,7 @@ class QueueLog:
             return tuple(msgspec.json.decode(value, type=made) for _, value in saved.pop(kind, {}).values())
 
         return Topology(
-            read("exchange", Exchange), read("queue", Queue), read("binding", Binding), read("family", Family)
+            read("exchange", Exchange), read("queue", Queue), read("binding", Binding), read("family", QueueFamily)
         )
 
     def waiting(self) -> Iterator[tuple[str, int, deque[int]]]:
@@ -97,31 +97,31 @@ class QueueLog:
         for (queue, priority), ids in waiting.items():
             yield queue, priority, ids
 
-    def read_now(self, ids: Sequence[int]) -> list[Stored]:
+    def read_now(self, ids: Sequence[int]) -> list[StoredMessage]:
         return [self._stored(each) for each in self.journal.read_now(ids)]
 
-    def returned(self) -> Iterator[tuple[str, Stored]]:
+    def returned(self) -> Iterator[tuple[str, StoredMessage]]:
         """Yield each message that came back when the last process ended, with its queue."""
         returned, self.journal.returned = self.journal.returned, []
         for each in returned:
             yield each.queue, self._stored(each)
 
-    def _stored(self, saved: SavedMessage) -> Stored:
+    def _stored(self, saved: SavedMessage) -> StoredMessage:
         record = _decoder.decode(saved.record)
-        stored = Stored(record.message, record.message_id, record.exchange, record.key, record.deaths)
+        stored = StoredMessage(record.message, record.message_id, record.exchange, record.key, record.deaths)
         stored.id, stored.seq = saved.id, saved.seq
         stored.expires = inf if saved.expires is None else saved.expires - self._ahead_s
         stored.returns = 0 if saved.returns is None else saved.returns + 1
         return stored
 
 
-def _parts(topology: Topology) -> Iterator[tuple[str, Exchange | Queue | Binding | Family]]:
+def _parts(topology: Topology) -> Iterator[tuple[str, Exchange | Queue | Binding | QueueFamily]]:
     for part in (*topology.exchanges, *topology.queues, *topology.bindings, *topology.families):
         yield type(part).__name__.lower(), part
 
 
-def _key(part: Exchange | Queue | Binding | Family) -> str:
+def _key(part: Exchange | Queue | Binding | QueueFamily) -> str:
     if isinstance(part, Binding):
         key = (part.exchange, part.key, part.queue)
         return msgspec.json.encode((*key, "exchange") if part.to_exchange else key).decode()
-    return part.prefix if isinstance(part, Family) else part.name
+    return part.prefix if isinstance(part, QueueFamily) else part.name

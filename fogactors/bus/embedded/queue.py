@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 import anyio
 
 from fogactors.bus.base import Death, Message, QueueInfo
-from fogactors.bus.embedded.channel import Outcome, Source, Stored, Subscription
+from fogactors.bus.embedded.channel import MemoryConsumer, MessageSource, Settlement, StoredMessage
 from fogactors.bus.embedded.faults import Faults
 from fogactors.core.timers import Timers
 from fogactors.journal import DEFAULT_PRIORITY
@@ -44,11 +44,11 @@ class Pump:
     """
 
     def __init__(self) -> None:
-        self._waiting: deque[Source] = deque()
+        self._waiting: deque[MessageSource] = deque()
         self._running = False
         self._change: anyio.Event | None = None
 
-    def wake(self, queue: Source) -> None:
+    def wake(self, queue: MessageSource) -> None:
         """Let a queue deliver, now or after those that are waiting."""
         if not queue.in_pump:
             queue.in_pump = True
@@ -85,12 +85,12 @@ class ReadyList:
     """
 
     def __init__(self) -> None:
-        self._priorities: list[deque[Stored]] = [deque() for _ in range(PRIORITIES)]
+        self._priorities: list[deque[StoredMessage]] = [deque() for _ in range(PRIORITIES)]
         self._on_disk: dict[int, deque[int]] = {}
         """By priority: the ids of the messages behind those in memory."""
         self._reading: set[int] = set()
         self._filled = 0
-        self._returned: deque[Stored] = deque()
+        self._returned: deque[StoredMessage] = deque()
         self._length = 0
         self._bytes = 0
         """Of the messages in memory that were not returned."""
@@ -98,13 +98,13 @@ class ReadyList:
     def __len__(self) -> int:
         return self._length
 
-    def push(self, stored: Stored, priority: int) -> None:
+    def push(self, stored: StoredMessage, priority: int) -> None:
         self._priorities[priority].append(stored)
         self._filled |= 1 << priority
         self._length += 1
         self._bytes += len(stored.message.body)
 
-    def push_returned(self, stored: Stored, *, in_order: bool = False) -> None:
+    def push_returned(self, stored: StoredMessage, *, in_order: bool = False) -> None:
         """Put a message back, behind other returned ones. `in_order`: to its old place."""
         if in_order and self._returned and stored.seq < self._returned[-1].seq:
             insort(self._returned, stored, key=lambda each: each.seq)
@@ -112,21 +112,21 @@ class ReadyList:
             self._returned.append(stored)
         self._length += 1
 
-    def peek(self) -> Stored | None:
+    def peek(self) -> StoredMessage | None:
         """Return the message that `pop` removes, or `None` if there is none in memory."""
         if self._returned:
             return self._returned[0]
         first = self._priorities[self._filled.bit_length() - 1] if self._filled else None
         return first[0] if first else None
 
-    def pop(self) -> Stored:
+    def pop(self) -> StoredMessage:
         """Remove the message that `peek` returns."""
         if self._returned:
             self._length -= 1
             return self._returned.popleft()
         return self._pop(self._filled.bit_length() - 1)
 
-    def pop_oldest(self) -> Stored:
+    def pop_oldest(self) -> StoredMessage:
         """Remove the message that arrived first, whatever its priority. All must be in memory, and there must be
         one."""
         heads = [(each[0].seq, priority) for priority, each in enumerate(self._priorities) if each]
@@ -134,7 +134,7 @@ class ReadyList:
             return self.pop()
         return self._pop(min(heads)[1])
 
-    def _pop(self, priority: int) -> Stored:
+    def _pop(self, priority: int) -> StoredMessage:
         messages = self._priorities[priority]
         stored = messages.popleft()
         self._length -= 1
@@ -170,7 +170,7 @@ class ReadyList:
                 self._reading.add(priority)
                 yield priority, list(islice(ids, IN_MEMORY // 2))
 
-    def push_read(self, priority: int, last: int, found: dict[int, Stored]) -> None:
+    def push_read(self, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
         """Take the messages that were read. `last`: the last id that was looked for."""
         self._reading.discard(priority)
         ids = self._on_disk[priority]
@@ -182,7 +182,7 @@ class ReadyList:
             del self._on_disk[priority]
             self._forget_if_empty(priority)
 
-    def in_memory(self) -> Iterator[Stored]:
+    def in_memory(self) -> Iterator[StoredMessage]:
         """Yield the messages that are in memory."""
         for messages in (self._returned, *self._priorities):
             yield from messages
@@ -198,10 +198,10 @@ class ConsumerRing:
     """The consumers that can take a delivery: by priority, and in turns among equals."""
 
     def __init__(self) -> None:
-        self._priorities: dict[int, deque[Subscription]] = {}
+        self._priorities: dict[int, deque[MemoryConsumer]] = {}
         self._descending: list[int] = []
 
-    def add(self, subscription: Subscription) -> None:
+    def add(self, subscription: MemoryConsumer) -> None:
         """Add a consumer behind its equals, unless it is in the ring already."""
         if subscription.in_ring:
             return
@@ -212,7 +212,7 @@ class ConsumerRing:
         equals.append(subscription)
         subscription.in_ring = True
 
-    def take(self) -> Subscription | None:
+    def take(self) -> MemoryConsumer | None:
         """Remove the next consumer from the ring."""
         for priority in self._descending:
             equals = self._priorities[priority]
@@ -222,28 +222,28 @@ class ConsumerRing:
                 return subscription
         return None
 
-    def remove(self, subscription: Subscription) -> None:
+    def remove(self, subscription: MemoryConsumer) -> None:
         if subscription.in_ring:
             self._priorities[subscription.priority].remove(subscription)
             subscription.in_ring = False
 
 
 @dataclass(slots=True)
-class DeadLetter:
+class PendingDeadLetter:
     """A message on its way out of a queue.
 
     `forced` (at-most-once): a full target takes it, too; without a target it is lost. `taken`: the targets that have it
     already, so that a retry gives none a second copy.
     """
 
-    stored: Stored
+    stored: StoredMessage
     exchange: str
     key: str
     forced: bool
     taken: set[str] = field(default_factory=set[str])
 
 
-def with_death(stored: Stored, queue: str, reason: Reason) -> tuple[Death, ...]:
+def with_death(stored: StoredMessage, queue: str, reason: Reason) -> tuple[Death, ...]:
     """Return the history with another death at its front. An earlier one of the same queue and reason is counted."""
     deaths = stored.deaths
     count = sum(each.count for each in deaths if (each.queue, each.reason) == (queue, reason))
@@ -291,7 +291,7 @@ class MemoryQueue:
         pump: Pump,
         timers: Timers,
         faults: Faults,
-        dead_letter: Callable[[DeadLetter], bool],
+        dead_letter: Callable[[PendingDeadLetter], bool],
         dead_letter_retry_s: float,
         unused: Callable[[MemoryQueue], None] = lambda _: None,
         exclusive_to: str | None = None,
@@ -301,7 +301,7 @@ class MemoryQueue:
         self.exclusive_to = exclusive_to
         self.auto_delete = auto_delete
         self.is_transient = auto_delete or exclusive_to is not None
-        self.exclusive_consumer: Subscription | None = None
+        self.exclusive_consumer: MemoryConsumer | None = None
         self.counts_returns = not self.is_transient
         self.in_pump = False
         self.unsettled = 0
@@ -312,12 +312,12 @@ class MemoryQueue:
         self._faults = faults
         self._ready = ReadyList()
         self._ring = ConsumerRing()
-        self._consumers: dict[Subscription, None] = {}
-        self._leaving: list[Subscription] = []
+        self._consumers: dict[MemoryConsumer, None] = {}
+        self._leaving: list[MemoryConsumer] = []
         self._dead_letter = dead_letter
         self._retry_s = dead_letter_retry_s
-        self._refused: list[DeadLetter] = []
-        self._waiting: deque[DeadLetter] = deque()
+        self._refused: list[PendingDeadLetter] = []
+        self._waiting: deque[PendingDeadLetter] = deque()
         self.taken = 0
         self._full = False
         self._expiring = False
@@ -329,7 +329,7 @@ class MemoryQueue:
 
     # -- publishers
 
-    def offer(self, stored: Stored, *, forced: bool = False) -> bool:
+    def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
         """Take a message. Return false if the queue is full, unless the message is `forced`."""
         if self._full and not forced:
             return False
@@ -374,7 +374,7 @@ class MemoryQueue:
         """Take messages back that were here when the broker ended, without reading them."""
         self._ready.push_ids(ids, priority)
 
-    def restore(self, stored: Stored) -> None:
+    def restore(self, stored: StoredMessage) -> None:
         """Take a message back that was here when the broker ended."""
         stored.seq = self.taken
         self.taken += 1
@@ -386,18 +386,18 @@ class MemoryQueue:
 
     # -- consumers
 
-    def attach(self, subscription: Subscription) -> None:
+    def attach(self, subscription: MemoryConsumer) -> None:
         self._orphaned = False
         self._consumers[subscription] = None
         self._ring.add(subscription)
         self._pump.wake(self)
 
-    def resumed(self, subscription: Subscription) -> None:
+    def resumed(self, subscription: MemoryConsumer) -> None:
         if subscription.has_capacity:
             self._ring.add(subscription)
             self._pump.wake(self)
 
-    def detach(self, subscription: Subscription) -> None:
+    def detach(self, subscription: MemoryConsumer) -> None:
         self._orphaned |= subscription.connection.lost
         self._consumers.pop(subscription, None)
         self._ring.remove(subscription)
@@ -417,11 +417,11 @@ class MemoryQueue:
         if not self._consumers and self._timers.clock() >= self._unused_at:
             self._unused(self)
 
-    def settled(self, subscription: Subscription, stored: Stored, outcome: Outcome) -> None:
+    def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None:
         self.unsettled -= 1
-        if outcome is Outcome.REJECT:
+        if outcome is Settlement.REJECT:
             self._give_up(stored, "rejected")
-        elif outcome is Outcome.REQUEUE or self._faults.take_redelivery(self.name):
+        elif outcome is Settlement.REQUEUE or self._faults.take_redelivery(self.name):
             self._requeue(stored)
         else:
             self._gone(stored)
@@ -429,14 +429,14 @@ class MemoryQueue:
             self._ring.add(subscription)
         self._pump.wake(self)
 
-    def returned(self, stored: list[Stored]) -> None:
+    def returned(self, stored: list[StoredMessage]) -> None:
         """Take the unsettled messages of a closed channel or connection back."""
         self.unsettled -= len(stored)
         for each in stored:
             self._requeue(each)
         self._pump.wake(self)
 
-    def _requeue(self, stored: Stored) -> None:
+    def _requeue(self, stored: StoredMessage) -> None:
         stored.returns += 1
         if 0 <= self._policy.delivery_limit < stored.returns:
             self._give_up(stored, "delivery_limit")
@@ -484,7 +484,7 @@ class MemoryQueue:
         for priority, ids in self._ready.to_read():
             self.log.read(ids, partial(self._take_read, self._ready, priority))
 
-    def _take_read(self, ready: ReadyList, priority: int, last: int, found: dict[int, Stored]) -> None:
+    def _take_read(self, ready: ReadyList, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
         ready.push_read(priority, last, found)
         self._expiring |= any(each.expires != float("inf") for each in found.values())
         self._pump.wake(self)
@@ -519,7 +519,7 @@ class MemoryQueue:
 
     # -- dead letters
 
-    def _give_up(self, stored: Stored, reason: Reason) -> None:
+    def _give_up(self, stored: StoredMessage, reason: Reason) -> None:
         """Dead-letter a message. Without a dead-letter exchange it is silently lost, as in RabbitMQ."""
         policy = self._policy
         if policy.dead_letter_exchange is None:
@@ -528,7 +528,7 @@ class MemoryQueue:
         reliable = policy.dead_letter_strategy == "at-least-once" and policy.overflow == "reject-publish"
         stored.deaths = with_death(stored, self.name, reason)
         key = stored.key if policy.dead_letter_routing_key is None else policy.dead_letter_routing_key
-        letter = DeadLetter(stored, policy.dead_letter_exchange, key, forced=not reliable)
+        letter = PendingDeadLetter(stored, policy.dead_letter_exchange, key, forced=not reliable)
         if reliable and len(self._refused) >= _IN_FLIGHT:
             self._waiting.append(letter)
         elif reliable:
@@ -538,11 +538,11 @@ class MemoryQueue:
             self._gone(stored)
         return None
 
-    def _gone(self, stored: Stored) -> None:
+    def _gone(self, stored: StoredMessage) -> None:
         if self.log is not None:
             self.log.gone(stored.id)
 
-    def _send(self, letter: DeadLetter) -> None:
+    def _send(self, letter: PendingDeadLetter) -> None:
         if self._dead_letter(letter):
             return self._gone(letter.stored)
         if not self._refused:
@@ -588,7 +588,7 @@ class MemoryQueue:
         head = None if self._policy.message_ttl_ms is None else self._ready.peek()
         return None if head is None else head.expires
 
-    def in_memory(self) -> Iterator[Stored]:
+    def in_memory(self) -> Iterator[StoredMessage]:
         """Yield the undelivered messages that are in memory."""
         return self._ready.in_memory()
 

@@ -70,7 +70,7 @@ def headers_match(key: str, headers: dict[str, Any]) -> bool:
     return any(fits) if mode.startswith("any") else all(fits)
 
 
-class Routes:
+class Router:
     """One exchange: its bindings, and the queues that a key leads to, each once and in the order of
     binding. `auto_delete` deletes it with its last binding."""
 
@@ -81,12 +81,12 @@ class Routes:
         self.auto_delete = auto_delete
         self.is_internal = False
         """Whether only other exchanges may send to it."""
-        self.onward: Routes | None = None
+        self.onward: Router | None = None
         """The bindings to other exchanges."""
         self._bindings: dict[tuple[str, str], None] = {}
         self._known: dict[str, tuple[str, ...]] = {}
 
-    def part(self, binding: Binding) -> Routes:
+    def part(self, binding: Binding) -> Router:
         """Return where a binding belongs: here, or among those to exchanges."""
         if not binding.to_exchange:
             return self
@@ -144,7 +144,7 @@ class Routes:
                 return topic_matches(pattern, key)
 
 
-class HeadersRoutes(Routes):
+class HeadersRouter(Router):
     """An exchange that routes by the headers of a message instead of its key."""
 
     __slots__ = ()

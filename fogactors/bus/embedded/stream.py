@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from fogactors.bus.base import Message, QueueInfo
-from fogactors.bus.embedded.channel import Outcome, Stored, Subscription
+from fogactors.bus.embedded.channel import MemoryConsumer, Settlement, StoredMessage
 from fogactors.bus.embedded.queue import Pump
 from fogactors.core.timers import Timers
 from fogactors.errors import BusError
@@ -25,7 +25,7 @@ class MemoryStream:
     is_stream = True
     counts_returns = True
     exclusive_to: str | None = None
-    exclusive_consumer: Subscription | None = None
+    exclusive_consumer: MemoryConsumer | None = None
     auto_delete = False
     is_transient = False
     is_reading = False
@@ -42,13 +42,13 @@ class MemoryStream:
         self._policy = policy
         self._pump = pump
         self._timers = timers
-        self._log: list[Stored] = []
+        self._log: list[StoredMessage] = []
         self._first = 0
-        self._consumers: dict[Subscription, None] = {}
+        self._consumers: dict[MemoryConsumer, None] = {}
         self.unsettled = 0
         self.log: QueueLog | None = None
 
-    def offer(self, stored: Stored, *, forced: bool = False) -> bool:
+    def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
         """Append a message. A stream never refuses one."""
         stored.seq = self._end
         if self._policy.max_age_s is not None:
@@ -61,14 +61,14 @@ class MemoryStream:
         self._pump.wake(self)
         return True
 
-    def restore(self, stored: Stored) -> None:
+    def restore(self, stored: StoredMessage) -> None:
         """Take a message back that was here when the broker ended."""
         if not self._log:
             self._first = stored.seq
         stored.seq = self._end
         self._log.append(stored)
 
-    def attach(self, subscription: Subscription, offset: int | Literal["first", "next"] | None = None) -> None:
+    def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:
         """Add a consumer. `None` means `next`, RabbitMQ's default. A removed offset means the first remaining one."""
         if self._policy.max_age_s is not None:
             self._remove_old(self._timers.clock())
@@ -81,17 +81,17 @@ class MemoryStream:
         self._consumers[subscription] = None
         self._pump.wake(self)
 
-    def resumed(self, subscription: Subscription) -> None:
+    def resumed(self, subscription: MemoryConsumer) -> None:
         self._pump.wake(self)
 
-    def detach(self, subscription: Subscription) -> None:
+    def detach(self, subscription: MemoryConsumer) -> None:
         self._consumers.pop(subscription, None)
 
-    def settled(self, subscription: Subscription, stored: Stored, outcome: Outcome) -> None:
+    def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None:
         self.unsettled -= 1
         self._pump.wake(self)
 
-    def returned(self, stored: list[Stored]) -> None:
+    def returned(self, stored: list[StoredMessage]) -> None:
         self.unsettled -= len(stored)
 
     def serve(self) -> None:

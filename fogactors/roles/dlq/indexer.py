@@ -19,12 +19,12 @@ from msgspec import Struct
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
 from fogactors.errors import ActorError, BusError, StoreError, StoreUnavailable
-from fogactors.messages import DeadLetter, DeadLetterFate
+from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.dlq import ParkedLetter
-from fogactors.tasks.deadletter import FATE_TYPE, entry_of, publish_fate
+from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, publish_update
 from fogactors.wire.codec import decode
-from fogactors.wire.topology import PARKED
+from fogactors.wire.topology import DLQ_STREAM
 
 PREFETCH: Final = 64
 """Records in hand, and so the largest batch. A record may have a body of a megabyte or two, so not thousands."""
@@ -34,7 +34,7 @@ Step = Callable[[], Awaitable[None]]
 T = TypeVar("T")
 
 
-class LetterIndexBehind(Struct, frozen=True, kw_only=True):
+class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
     """The index was wiped or set back, or the stream was declared anew. The stream is read again from behind
     `position`, or from its beginning (`None`); `was` is the position before."""
 
@@ -57,7 +57,7 @@ class LetterIndexAway(Struct, frozen=True, kw_only=True):
     level = "warning"
 
 
-class LetterRecordSkipped(Struct, frozen=True, kw_only=True):
+class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
     """The record at `offset` of the stream is neither a dead letter nor a fate. `total`: skipped since the start."""
 
     at: datetime
@@ -165,18 +165,18 @@ class DLQIndexer(Actor[Step]):
     def _is_behind(self, position: int | None) -> bool:
         return self._position is not None and (position is None or position < self._position)
 
-    def _read(self, delivery: Delivery) -> ParkedLetter | DeadLetterFate | None:
+    def _read(self, delivery: Delivery) -> ParkedLetter | DeadLetterUpdate | None:
         """Return a record for the index. One that cannot be read is skipped, or it would block all behind it."""
         offset = _offset(delivery)
         try:
-            if delivery.type == FATE_TYPE:
-                return decode(delivery.body, DeadLetterFate, delivery.content_type)
+            if delivery.type == UPDATE_TYPE:
+                return decode(delivery.body, DeadLetterUpdate, delivery.content_type)
             return entry_of(decode(delivery.body, DeadLetter, delivery.content_type), offset)
         except Exception as error:
             self._skipped += 1
             at, text = self._now(), str(error)
             self.ctx.emit(
-                LetterRecordSkipped(at=at, worker=self._worker, offset=offset, error=text, total=self._skipped)
+                DeadLetterRecordSkipped(at=at, worker=self._worker, offset=offset, error=text, total=self._skipped)
             )
             return None
 
@@ -206,7 +206,7 @@ class DLQIndexer(Actor[Step]):
         from_start = rewind or position is None
         self._unproven_since = None if from_start else self.ctx.now()
         self._consumer = await self._bus.consume(
-            PARKED,
+            DLQ_STREAM,
             take,
             prefetch=PREFETCH,
             on_lost=lambda _: self._tell(close_lost),
@@ -232,13 +232,13 @@ class DLQIndexer(Actor[Step]):
             return
         with anyio.move_on_after(SWEEP_TIMEOUT_S), suppress(BusError):
             fates = [
-                DeadLetterFate(id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker)
+                DeadLetterUpdate(id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker)
                 async for batch in letters.scan()
                 for entry in batch
                 if self._dlq.policy(entry.reason).purges(entry, now)
             ]
             for fate in fates:
-                await publish_fate(self._bus, fate, timeout=self._publish_s)
+                await publish_update(self._bus, fate, timeout=self._publish_s)
 
     # -- the store and events
 
@@ -258,10 +258,10 @@ class DLQIndexer(Actor[Step]):
             self.ctx.emit(LetterIndexAway(at=self._now(), worker=self._worker, away=away, error=error))
 
     def _emit_behind(self, position: int | None) -> None:
-        self.ctx.emit(LetterIndexBehind(at=self._now(), worker=self._worker, position=position, was=self._position))
+        self.ctx.emit(DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, was=self._position))
 
 
 def _offset(delivery: Delivery) -> int:
     if delivery.offset is None:
-        raise BusError(f"{PARKED!r} is no stream: its records have no offsets; `fogactors topology diff` says more")
+        raise BusError(f"{DLQ_STREAM!r} is no stream: its records have no offsets; `fogactors topology diff` says more")
     return delivery.offset

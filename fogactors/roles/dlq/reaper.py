@@ -37,7 +37,7 @@ from fogactors.bus.consuming import ConsumerActor
 from fogactors.calls import brief
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
 from fogactors.errors import BusError, FogError, StoreError, StoreUnavailable, WireError
-from fogactors.messages import DeadLetter, DeadLetterFate, Task, TaskResult
+from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
 from fogactors.roles.dlq.indexer import DLQIndexer
@@ -46,8 +46,8 @@ from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     Replay,
     from_delivery,
-    publish_fate,
-    publish_letter,
+    publish_dead_letter,
+    publish_update,
     replay_of,
     reply_to_of,
     result_of,
@@ -58,7 +58,7 @@ from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, Duplica
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.topology import DLQ, DLX, PARKED, RESULTS, RESULTS_PENDING
+from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING
 
 PREFETCH: Final = 32
 RESULTS_PREFETCH: Final = 100
@@ -85,7 +85,7 @@ class _Held:
     letter: DeadLetter | None = None
     ended: bool = False
     stored: bool = False
-    fate: DeadLetterFate | None = None
+    fate: DeadLetterUpdate | None = None
 
 
 class DLQReaper(ConsumerActor):
@@ -135,7 +135,7 @@ class DLQReaper(ConsumerActor):
                 return False
             held.ended = True
             if result is not None and self._history is not None:
-                task = decode(delivery.body, Task, delivery.content_type)
+                task = decode(delivery.body, TaskMessage, delivery.content_type)
                 self._history.add(task, letter.origin, result.state, result.finished, error=result.error)
         if not held.stored:
             if not await self._store_letter(letter):
@@ -167,9 +167,11 @@ class DLQReaper(ConsumerActor):
         return True
 
     async def _store_letter(self, letter: DeadLetter) -> bool:
-        if not await self._publish(PARKED, letter):
+        if not await self._publish(DLQ_STREAM, letter):
             return False
-        self.ctx.emit(DeadLetterStored(at=self._now(), worker=self._worker, letter_id=letter.id, reason=letter.reason))
+        self.ctx.emit(
+            DeadLetterStored(at=self._now(), worker=self._worker, dead_letter_id=letter.id, reason=letter.reason)
+        )
         return True
 
     async def _end(self, result: TaskResult, reply_to: str | None) -> bool:
@@ -227,10 +229,10 @@ class DLQReaper(ConsumerActor):
                 if not await self._accepted(self.bus.publish, *again, timeout=self._publish_s):
                     return False
                 self._emit_replayed(letter, at)
-            held.fate = DeadLetterFate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
+            held.fate = DeadLetterUpdate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
         await self._ask(self._store.letters.mark, held.fate)
-        return await self._accepted(publish_fate, self.bus, held.fate, timeout=self._publish_s)
+        return await self._accepted(publish_update, self.bus, held.fate, timeout=self._publish_s)
 
     def _replay_of(self, letter: DeadLetter) -> Replay | None:
         now = self._now()
@@ -304,7 +306,7 @@ class DLQReaper(ConsumerActor):
                 worker=result.worker or self._worker,
                 task_id=result.task_id,
                 name=result.name,
-                lane_tier="",  # a result does not say which queue its task came from
+                queue_tier="",  # a result does not say which queue its task came from
                 priority="normal",
                 attempt=result.attempts,
             )
@@ -333,7 +335,7 @@ class DLQReaper(ConsumerActor):
         return None
 
     async def _publish(self, exchange: str, letter: DeadLetter) -> bool:
-        return await self._accepted(publish_letter, self.bus, exchange, letter, timeout=self._publish_s)
+        return await self._accepted(publish_dead_letter, self.bus, exchange, letter, timeout=self._publish_s)
 
     async def _accepted(self, publish: Callable[P, Awaitable[None]], *args: P.args, **kwargs: P.kwargs) -> bool:
         """Publish something. Return false if the broker did not take it."""

@@ -53,7 +53,7 @@ class MetricsServer(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class ReceivedReport:
     """A report, its part on the process, and the time of its arrival in seconds of the sink's clock."""
 
     report: NodeMetrics
@@ -89,7 +89,7 @@ class Reports:
         self._queues = frozenset(queues)
         self._silent_s = silent_s
         self._clock = clock
-        self._seen: dict[tuple[str, str, int], Seen] = {}
+        self._seen: dict[tuple[str, str, int], ReceivedReport] = {}
         self._replaced: dict[tuple[str, str, int], tuple[str, ...]] = {}
         self.counts: dict[Taken, int] = dict.fromkeys(get_args(Taken), 0)
 
@@ -118,7 +118,7 @@ class Reports:
                 self._replaced[key] = (*before, known.process.incarnation)[-REPLACED:]
         self._replaced = {each: before for each, before in self._replaced.items() if each in alive}
         # A new dict instead of a change, because another thread may be reading the old one.
-        self._seen = {**alive, key: Seen(report, process, now)}
+        self._seen = {**alive, key: ReceivedReport(report, process, now)}
         self.counts["taken"] += 1
         return "taken"
 
@@ -127,26 +127,26 @@ class Reports:
         self.counts["refused"] += 1
         return "refused"
 
-    def alive(self) -> list[Seen]:
+    def alive(self) -> list[ReceivedReport]:
         """Return the last report of each process that is not gone, in a fixed order. Any thread may call this."""
         now = self._clock()
         return [seen for _, seen in sorted(self._seen.items()) if now - seen.at < self._silent_s]
 
-    def age_s(self, seen: Seen) -> float:
+    def age_s(self, seen: ReceivedReport) -> float:
         """Return the seconds since a report came."""
         return self._clock() - seen.at
 
     def _is_ours(self, report: NodeMetrics, process: ProcessTotals) -> bool:
         tiers = [each.tier for each in report.tiers]
-        lanes = [(lane.tier, lane.priority) for lane in process.lanes]
-        spreads = [spread for lane in process.lanes for spread in (lane.wait, lane.run)]
+        queue_totals = [(lane.tier, lane.priority) for lane in process.queue_totals]
+        spreads = [spread for lane in process.queue_totals for spread in (lane.wait, lane.run)]
         return (
             _NODE.fullmatch(report.node) is not None
             and report.role in _ROLES
-            and {*tiers, *(tier for tier, _ in lanes)} <= self._tiers
+            and {*tiers, *(tier for tier, _ in queue_totals)} <= self._tiers
             and set(process.queues) <= self._queues
             and len(set(tiers)) == len(tiers)
-            and len(set(lanes)) == len(lanes)
+            and len(set(queue_totals)) == len(queue_totals)
             and sorted(process.bounds_s) == process.bounds_s
             # As written in the label: two bounds that read alike would be one series twice, which spoils the page.
             and len({f"{bound:g}" for bound in process.bounds_s}) == len(process.bounds_s) <= MOST_BOUNDS

@@ -29,7 +29,7 @@ PREFETCH: Final = 100
 CLOSE_S: Final = 2.0
 
 
-class ReportRefused(Struct, frozen=True, kw_only=True):
+class ReportRejected(Struct, frozen=True, kw_only=True):
     """A report cannot be used, e.g. of a node with other tiers. `total`: how many so far; emitted at the 1st, 2nd, 4th,
     8th ..."""
 
@@ -84,7 +84,7 @@ class MetricsSink(ConsumerActor):
     def _refused(self, delivery: Delivery, error: str) -> None:
         total = self._reports.counts["refused"]
         if total & (total - 1) == 0:
-            self.ctx.emit(ReportRefused(at=datetime.now(UTC), key=delivery.routing_key, error=error, total=total))
+            self.ctx.emit(ReportRejected(at=datetime.now(UTC), key=delivery.routing_key, error=error, total=total))
 
 
 def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:

@@ -13,17 +13,17 @@ from collections.abc import Iterable
 from typing import Final
 
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.messages import PRIORITIES, ClusterFact, LaneTotals, Priority, ProcessTotals, Reason, Spread
+from fogactors.messages import PRIORITIES, ClusterCondition, Histogram, Priority, ProcessTotals, QueueTotals, Reason
 from fogactors.roles.heartbeat import HeartbeatLost, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
     ResultUnrecorded,
-    TaskEnded,
     TaskEvent,
-    TaskHandedBack,
-    TaskRefused,
+    TaskFinished,
+    TaskRejected,
+    TaskRequeued,
     TaskRetried,
     TaskStarted,
     WorkerCrashed,
@@ -50,7 +50,7 @@ class Totals:
     """
 
     def __init__(self, tiers: Iterable[str] = ()) -> None:
-        self.lanes: dict[tuple[str, Priority], LaneTotals] = {
+        self.queue_totals: dict[tuple[str, Priority], QueueTotals] = {
             (tier, priority): _no_tasks(tier, priority) for tier in tiers for priority in PRIORITIES
         }
         self.dead_letters: Counter[Reason] = Counter()
@@ -60,10 +60,10 @@ class Totals:
         self.loop_blocks = 0
         self.runs_missed = 0
         self.runs_skipped = 0
-        self.store_away: set[str] = set()
+        self.store_unavailable: set[str] = set()
         """Workers that cannot record results at the moment, and `_HEARTBEAT` if heartbeats cannot be written."""
         self._incarnation = secrets.token_hex(4)
-        self._cluster: set[tuple[ClusterFact, str, str]] = set()
+        self._cluster: set[tuple[ClusterCondition, str, str]] = set()
         self._broker_exits = 0
         self._seq = 0
 
@@ -74,7 +74,7 @@ class Totals:
             id=os.getpid(),
             incarnation=self._incarnation,
             seq=self._seq,
-            store_away=bool(self.store_away),
+            store_unavailable=bool(self.store_unavailable),
             restarts=self.restarts,
             loop_blocks=self.loop_blocks,
             runs_missed=self.runs_missed,
@@ -84,7 +84,7 @@ class Totals:
             cluster=dict(Counter(what for what, _, _ in self._cluster)),
             broker_exits=self._broker_exits,
             bounds_s=list(BOUNDS_S),
-            lanes=list(self.lanes.values()),
+            queue_totals=list(self.queue_totals.values()),
         )
 
     def count(self, event: object) -> None:
@@ -94,17 +94,17 @@ class Totals:
                 lane = self._lane(event)
                 lane.started += 1
                 _add(lane.wait, event.wait_s)
-            case TaskEnded():
+            case TaskFinished():
                 lane = self._lane(event)
                 lane.ended[event.state] = lane.ended.get(event.state, 0) + 1
                 _add(lane.run, event.run_s)
-            case TaskRefused():
+            case TaskRejected():
                 lane = self._lane(event)
                 lane.ended["failed"] = lane.ended.get("failed", 0) + 1
             case TaskRetried():
                 self._lane(event).retried += 1
-            case TaskHandedBack():
-                self._lane(event).handed_back += 1
+            case TaskRequeued():
+                self._lane(event).requeued += 1
             case WorkerCrashed():
                 self._lane(event).crashed += 1
             case DeadLetterStored():  # only the reaper sees all: subscribers and task queues send no reports
@@ -112,9 +112,9 @@ class Totals:
             case DuplicateResult():
                 self.duplicates += 1
             case ResultUnrecorded():
-                (self.store_away.add if event.away else self.store_away.discard)(event.worker)
+                (self.store_unavailable.add if event.away else self.store_unavailable.discard)(event.worker)
             case HeartbeatLost():  # a process without tasks to record notices only here that the store is unavailable
-                (self.store_away.add if event.away else self.store_away.discard)(_HEARTBEAT)
+                (self.store_unavailable.add if event.away else self.store_unavailable.discard)(_HEARTBEAT)
             case LoopBlocked():
                 self.loop_blocks += 1
             case RunsMissed():
@@ -131,30 +131,30 @@ class Totals:
             case ActorExited(path=path) if path.endswith(_EXECUTOR):
                 # Its next incarnation does not know that the store was away, and would never say that it is back.
                 tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
-                self.store_away = {each for each in self.store_away if each.rpartition("/")[2] != tier}
+                self.store_unavailable = {each for each in self.store_unavailable if each.rpartition("/")[2] != tier}
             case ActorExited(path=path) if path.endswith(_HEARTBEAT):
-                self.store_away.discard(_HEARTBEAT)  # as with an executor
+                self.store_unavailable.discard(_HEARTBEAT)  # as with an executor
             case ActorExited(path=path) if path.endswith(_WATCHER):
                 self._cluster.clear()  # the next incarnation says again what holds
             case _:
                 pass
 
-    def _lane(self, event: TaskEvent) -> LaneTotals:
-        key = event.lane_tier, event.priority
-        if key not in self.lanes:
-            self.lanes[key] = _no_tasks(*key)
-        return self.lanes[key]
+    def _lane(self, event: TaskEvent) -> QueueTotals:
+        key = event.queue_tier, event.priority
+        if key not in self.queue_totals:
+            self.queue_totals[key] = _no_tasks(*key)
+        return self.queue_totals[key]
 
 
-def _no_tasks(tier: str, priority: Priority) -> LaneTotals:
-    return LaneTotals(tier=tier, priority=priority, ended={}, wait=_spread(), run=_spread())
+def _no_tasks(tier: str, priority: Priority) -> QueueTotals:
+    return QueueTotals(tier=tier, priority=priority, ended={}, wait=_spread(), run=_spread())
 
 
-def _spread() -> Spread:
-    return Spread(counts=[0] * (len(BOUNDS_S) + 1))
+def _spread() -> Histogram:
+    return Histogram(counts=[0] * (len(BOUNDS_S) + 1))
 
 
-def _add(spread: Spread, seconds: float) -> None:
+def _add(spread: Histogram, seconds: float) -> None:
     inside = seconds if seconds > 0 else 0.0  # clocks of two machines differ, so a wait may be below 0
     spread.counts[bisect_left(BOUNDS_S, inside)] += 1
     spread.sum_s += inside

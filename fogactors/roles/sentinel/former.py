@@ -19,8 +19,8 @@ from fogactors.errors import FogError, StoreError
 from fogactors.roles.sentinel.incarnation import Incarnations
 from fogactors.roles.sentinel.state import (
     BrokerStarted,
+    ClusterBlocked,
     ClusterPlanned,
-    ClusterRefused,
     ClusterSettled,
     SentinelActor,
     SentinelState,
@@ -394,7 +394,7 @@ class Former(SentinelActor):
             return
         at, node = self._state.now(), self._state.node
         if isinstance(action, plan.Refuse):
-            self.ctx.emit(ClusterRefused(at=at, broker=node, why=action.why))
+            self.ctx.emit(ClusterBlocked(at=at, broker=node, why=action.why))
             return
         name, peer = type(action).__name__, getattr(action, "peer", "")
         self.ctx.emit(ClusterPlanned(at=at, broker=node, action=name, why=action.why, peer=peer))

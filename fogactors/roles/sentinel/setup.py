@@ -21,7 +21,7 @@ LATE_S: Final = 60.0
 """Seconds for which the queues wait until all nodes run: a node may be missing for a week."""
 
 
-class Setup(SentinelActor):
+class ClusterSetup(SentinelActor):
     """Configures the cluster while our node holds the master lease. A new incarnation does all of it again."""
 
     def __init__(self, state: SentinelState) -> None:

@@ -20,7 +20,7 @@ from fogactors.cluster.data import DataDir
 from fogactors.cluster.plan import majority
 from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
-from fogactors.messages import ClusterChange, ClusterFact
+from fogactors.messages import ClusterChange, ClusterCondition
 from fogactors.store.types import Lease, Store
 from fogactors.timings import Timings
 
@@ -38,7 +38,7 @@ class ClusterPlanned(_NodeEvent, frozen=True, kw_only=True):
     peer: str = ""
 
 
-class ClusterRefused(_NodeEvent, frozen=True, kw_only=True):
+class ClusterBlocked(_NodeEvent, frozen=True, kw_only=True):
     """The node cannot go on until a person changes something."""
 
     why: str
@@ -87,7 +87,7 @@ class SetupDone(_NodeEvent, frozen=True, kw_only=True):
     what: str
 
 
-class StopTurn(_NodeEvent, frozen=True, kw_only=True):
+class ShutdownStep(_NodeEvent, frozen=True, kw_only=True):
     """The outcome of one step of an orderly stop."""
 
     step: str
@@ -97,7 +97,7 @@ class StopTurn(_NodeEvent, frozen=True, kw_only=True):
 class ClusterChanged(_NodeEvent, frozen=True, kw_only=True):
     """A `ClusterChange` that this sentinel has seen. `about` is the node that it concerns."""
 
-    what: ClusterFact
+    what: ClusterCondition
     on: bool
     about: str
     detail: str = ""

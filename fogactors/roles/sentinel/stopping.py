@@ -11,7 +11,7 @@ import anyio
 from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import Exit, StopRequested
 from fogactors.errors import StoreError
-from fogactors.roles.sentinel.state import BrokerExited, SentinelActor, StopTurn, first_of
+from fogactors.roles.sentinel.state import BrokerExited, SentinelActor, ShutdownStep, first_of
 from fogactors.store import CLUSTER_STOPPING
 
 STORE_S: Final = 5.0
@@ -41,7 +41,7 @@ class ServerKeeper(SentinelActor):
             return
         in_order = await state.server.stop(stop_s)
         outcome = "in order" if in_order else f"killed: it had not ended after {stop_s:g} s"
-        self.ctx.emit(StopTurn(at=state.now(), broker=state.node, step="server stopped", outcome=outcome))
+        self.ctx.emit(ShutdownStep(at=state.now(), broker=state.node, step="server stopped", outcome=outcome))
         if state.stop_lease is not None:
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 await state.store.release(state.stop_lease)
@@ -126,4 +126,4 @@ class Stopper(SentinelActor):
         self._emit(name, outcome)
 
     def _emit(self, step: str, outcome: str) -> None:
-        self.ctx.emit(StopTurn(at=self._state.now(), broker=self._state.node, step=step, outcome=outcome))
+        self.ctx.emit(ShutdownStep(at=self._state.now(), broker=self._state.node, step=step, outcome=outcome))

@@ -21,7 +21,7 @@ from fogactors.roles import heartbeat
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.sentinel.former import Former
 from fogactors.roles.sentinel.leases import LeaseKeeper
-from fogactors.roles.sentinel.setup import Setup
+from fogactors.roles.sentinel.setup import ClusterSetup
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState
 from fogactors.roles.sentinel.stopping import ServerKeeper, Stopper
 from fogactors.roles.sentinel.watcher import Announcer, Watcher
@@ -83,7 +83,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
         children=(
             ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_s + 15.0),
             ChildSpec(id="former", factory=lambda: Former(state)),
-            ChildSpec(id="setup", factory=lambda: Setup(state)),
+            ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
             ChildSpec(id="leases", factory=lambda: LeaseKeeper(state, context.heartbeat.ttl_s)),
             ChildSpec(id="watcher", factory=lambda: Watcher(state)),
             heartbeat.tree(beats),

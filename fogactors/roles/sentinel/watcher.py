@@ -19,7 +19,7 @@ from fogactors.cluster.ctl import CtlFailed, Status
 from fogactors.cluster.look import reach
 from fogactors.cluster.plan import Reach, majority
 from fogactors.errors import BusError, QueueFull, StoreError
-from fogactors.messages import ClusterChange, ClusterFact
+from fogactors.messages import ClusterChange, ClusterCondition
 from fogactors.roles.sentinel.state import ClusterChanged, SentinelActor, SentinelState
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import CLUSTER
@@ -34,7 +34,7 @@ NOTIFY_S: Final = 2.0
 class Fact(NamedTuple):
     """A condition of the cluster that holds now."""
 
-    what: ClusterFact
+    what: ClusterCondition
     node: str
     detail: str = ""
 

@@ -33,7 +33,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-class FollowsTasks(Protocol):
+class TaskClient(Protocol):
     """The methods that a handle needs of its service, submitter or task queue."""
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult: ...
@@ -53,11 +53,11 @@ class Handle(str, Generic[R]):
 
     name: str
     _task: TaskDef[..., R] | None
-    _submitter: FollowsTasks
+    _submitter: TaskClient
     _returns: Any = Any
     """The type of the result, if there is no `_task`."""
 
-    def __new__(cls, id: str, task: TaskDef[..., R] | None, submitter: FollowsTasks, *, name: str = "") -> Self:  # noqa: A002
+    def __new__(cls, id: str, task: TaskDef[..., R] | None, submitter: TaskClient, *, name: str = "") -> Self:  # noqa: A002
         self = super().__new__(cls, id)
         self.name = name
         self._task = task
@@ -76,7 +76,7 @@ class Handle(str, Generic[R]):
         """The id as plain text."""
         return str.__str__(self)
 
-    def of(self, submitter: FollowsTasks) -> Handle[R]:
+    def of(self, submitter: TaskClient) -> Handle[R]:
         """Return a handle of the same task that asks another submitter."""
         return Handle(self.id, self._task, submitter, name=self.name)
 

@@ -12,7 +12,7 @@ from typing import Final
 import anyio
 
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store.types import Claim, Store
 from fogactors.timings import Timings
 
@@ -35,7 +35,12 @@ class IdempotencyKeys:
     """
 
     def __init__(
-        self, store: Store, publish: Callable[[Task], Awaitable[None]], ttl_s: float, scope: str, timings: Timings
+        self,
+        store: Store,
+        publish: Callable[[TaskMessage], Awaitable[None]],
+        ttl_s: float,
+        scope: str,
+        timings: Timings,
     ) -> None:
         self._timings = timings
         self._store = store
@@ -45,7 +50,7 @@ class IdempotencyKeys:
         self._unconfirmed: dict[str, tuple[str, float]] = {}
         self._has_unconfirmed = anyio.Event()
 
-    async def publish(self, task: Task, key: str) -> str:
+    async def publish(self, task: TaskMessage, key: str) -> str:
         """Publish a task unless its key already has one. Return the id of the key's task.
 
         A key belongs to one task name: `charge` and `ship` may both use `order-7`.

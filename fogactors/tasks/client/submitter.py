@@ -21,14 +21,14 @@ from fogactors.calls import from_json
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
     MessageTooLarge,
+    PartiallySubmitted,
     ResultTimeout,
     StoreError,
-    SubmittedInPart,
     SubmitterClosed,
     TaskDefinitionError,
     WireError,
 )
-from fogactors.messages import Priority, Task, TaskResult
+from fogactors.messages import Priority, TaskMessage, TaskResult
 from fogactors.store.flows import FlowStore
 from fogactors.store.types import RESULT_TTL_S, Store, done_channel
 from fogactors.tasks.client.handle import Handle
@@ -187,7 +187,7 @@ class Submitter:
         fast as its calls are published.
 
         Raises:
-            SubmittedInPart: some calls were not submitted. Its `handles` are those of the others, its cause is the
+            PartiallySubmitted: some calls were not submitted. Its `handles` are those of the others, its cause is the
                 first error of `submit` or of the generator.
         """
         handles: dict[int, Handle[R]] = {}
@@ -207,7 +207,9 @@ class Submitter:
                 group.start_soon(submit_next)
         submitted = [handles[number] for number in sorted(handles)]
         if errors:
-            raise SubmittedInPart(f"{len(submitted)} tasks were submitted, then: {errors[0]}", submitted) from errors[0]
+            raise PartiallySubmitted(
+                f"{len(submitted)} tasks were submitted, then: {errors[0]}", submitted
+            ) from errors[0]
         return submitted
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
@@ -258,7 +260,7 @@ class Submitter:
             not_before: the earliest start.
             delay_s: the same, as seconds from now.
             deadline_s: seconds from now in which the task must start.
-            fields: other fields of `Task`. The definition of the task is not known here, so set its priority and
+            fields: other fields of `TaskMessage`. The definition of the task is not known here, so set its priority and
                 retries, too. `task_id` replaces the id that the submitter would choose.
 
         Raises:
@@ -286,7 +288,7 @@ class Submitter:
         tier = self._tier_for(tier, cpu, memory_mb)
         id_ = task_id or f"{self.id}-{next(self._number):x}"
         times = self._times(not_before, delay_s, deadline_s)
-        message = Task(id=id_, name=name, args=args, tier=tier, cpu=cpu, memory_mb=memory_mb, **times, **fields)
+        message = TaskMessage(id=id_, name=name, args=args, tier=tier, cpu=cpu, memory_mb=memory_mb, **times, **fields)
         message.origin = self._route(message.priority, tier).queue
         message.correlation_id = message.correlation_id or correlation_id() or id_
         message.causation_id = causation_id()
@@ -311,14 +313,14 @@ class Submitter:
         """Return the submission of a flow, which has not begun."""
         return Submission(flow, f"{self.id}-{next(self._number):x}", self._draft, self._advancer)
 
-    def _draft(self, task: TaskDef[..., Any], args: Raw, id_: str) -> Task:
+    def _draft(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
         """Return the message of a step, for `Advancer` to publish when its turn comes. Any thread may call this."""
         self._check_name(task)
         if (problem := too_long(task.time_limit, self._max_time_limit_s)) is not None:
             raise TaskDefinitionError(f"task {task.name}: {problem}")
         needs, now = task.needs, self._now()
         tier = self._tier_for(*needs)
-        return Task(
+        return TaskMessage(
             id=id_,
             name=task.name,
             args=args,
@@ -341,7 +343,7 @@ class Submitter:
         The task keeps its id. If the first publish did arrive, it may run twice, but it has one result. Raises what
         `submit` raises.
         """
-        task = decode(unsent.body, Task, unsent.content_type)
+        task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._now())
         task.hops += 1  # so that the executor checks for a result before it runs the task
@@ -423,7 +425,7 @@ class Submitter:
         return fresh
 
     def _times(self, not_before: datetime | None, delay_s: float | None, deadline_s: float | None) -> dict[str, Any]:
-        """Return the fields of `Task` for its creation, its earliest start and its deadline."""
+        """Return the fields of `TaskMessage` for its creation, its earliest start and its deadline."""
         now, is_shared = self._now(), self._store.clock.is_shared
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
@@ -435,7 +437,7 @@ class Submitter:
             times["deadline"] = now + timedelta(seconds=deadline_s) if is_shared else None
         return times
 
-    async def _send(self, task: Task, deadline_s: float | None = None) -> str:
+    async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its id, which is an older one if its idempotency key already has a task."""
         problem = too_long(task.time_limit, self._max_time_limit_s)
         if problem is not None:
@@ -446,7 +448,7 @@ class Submitter:
         await self._publish(task, deadline_s if task.deadline is None and not task.wait_s else None)
         return task.id
 
-    async def _publish(self, task: Task, expires_s: float | None = None) -> None:
+    async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
         exchange, key, queue = self._route(task.priority, task.tier)
         level = self._routes.level(task)
         rest_s = task.wait_s or 0.0

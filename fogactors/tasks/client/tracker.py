@@ -19,7 +19,7 @@ from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store.flows import FLOW
 from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.tasks.commands import ANSWER_S, CommandClient
-from fogactors.tasks.requests import TaskWhere
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
 
 THREAD: Final = "it runs in a thread, which cannot be stopped: it may still run (with process=True it could be killed)"
@@ -210,7 +210,7 @@ class Tracker:
         letter = await self._store.letters.get(record.task_id)
         return letter is not None and letter.living > record.generation
 
-    async def _ask(self, command: Command, task_id: str, wait_s: float) -> TaskWhere | None:
+    async def _ask(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
         def enough(replies: list[ControlReply]) -> bool:
             return any(_held(reply) is not None for reply in replies)
 
@@ -227,16 +227,16 @@ _ENDED: Final[dict[TaskState, str]] = {
 }
 
 
-def _held(reply: ControlReply) -> TaskWhere | None:
+def _held(reply: ControlReply) -> HeldTaskStatus | None:
     """Return the task in an executor's answer; `None` if it has none, or answers in the format of another version."""
     try:
-        found: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=TaskWhere | None)
+        found: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
     return found
 
 
-def _said(held: TaskWhere | None) -> str:
+def _said(held: HeldTaskStatus | None) -> str:
     if held is None:
         return "the executors were told, and none has it"
     return f"{held.worker} had it {held.state} and was told"

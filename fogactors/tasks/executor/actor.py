@@ -21,14 +21,14 @@ from fogactors.bus.base import Bus, Delivery
 from fogactors.calls import error_info, is_json
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store.breaker import GuardedStore
 from fogactors.store.flows import FLOW
 from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
 from fogactors.tasks.executor.admission import (
     Admission,
-    Refused,
+    Rejection,
     UnknownTasks,
     early_by,
     is_checked_later,
@@ -42,7 +42,7 @@ from fogactors.tasks.executor.attempt import (
     Attempt,
     Cancelled,
     Crashed,
-    GaveUp,
+    FailedPermanently,
     Mismatch,
     NotRun,
     Outcome,
@@ -54,21 +54,31 @@ from fogactors.tasks.executor.cancellations import Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.inspection import MOST_RUNNING, Inspection, machine
-from fogactors.tasks.executor.intake import Intake, Lost, Subscription, Unopened
+from fogactors.tasks.executor.intake import Intake, QueueSubscription, SubscribeFailed, SubscriptionLost
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
-from fogactors.tasks.executor.settle import Held, Settler, event_fields, is_delayed
+from fogactors.tasks.executor.settle import HeldTask, Settler, event_fields, is_delayed
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.requests import Cancel, GetLoad, Inspect, Pause, PauseState, Refresh, Resume, TaskWhere, Where
+from fogactors.tasks.requests import (
+    Cancel,
+    GetLoad,
+    GetStatus,
+    HeldTaskStatus,
+    Inspect,
+    Pause,
+    PauseState,
+    Refresh,
+    Resume,
+)
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TierRoutes
-from fogactors.tasks.slot import Place, current
+from fogactors.tasks.slot import TaskSlot, current
 from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.task import Limit, Registry
 from fogactors.tasks.tiers import Tiers
@@ -121,9 +131,9 @@ class TierExecutor(Actor[Any]):
         self._free_since: float | None = None
         self._draining = False
         self._unknown = UnknownTasks(config.worker)
-        self._suspect: Held | None = None
-        self._delivered: list[tuple[Subscription, Delivery]] = []
-        self._succeeded: list[tuple[Held, Succeeded]] = []
+        self._suspect: HeldTask | None = None
+        self._delivered: list[tuple[QueueSubscription, Delivery]] = []
+        self._succeeded: list[tuple[HeldTask, Succeeded]] = []
         self._is_recording = False
         self._will_go_on = False
         self._ended = 0
@@ -248,7 +258,7 @@ class TierExecutor(Actor[Any]):
         if self._memory is not None:
             self._memory.close()
 
-    async def handle(self, message: Any) -> Load | Inspection | TaskWhere | None:
+    async def handle(self, message: Any) -> Load | Inspection | HeldTaskStatus | None:
         match message:
             case GetLoad():
                 return self._load()
@@ -256,7 +266,7 @@ class TierExecutor(Actor[Any]):
                 worker = self._config.worker
                 running = self._queue.longest_running(MOST_RUNNING, worker, self._config.now(), self.ctx.now())
                 return Inspection(worker, self._load(), self._refuses, running, machine())
-            case Where(task_id) | Cancel(task_id):
+            case GetStatus(task_id) | Cancel(task_id):
                 now = self.ctx.now()
                 where = self._queue.where(task_id, self._config.worker, self._config.now(), now)
                 where = where or self._unknown.where(task_id, now)
@@ -273,13 +283,13 @@ class TierExecutor(Actor[Any]):
                 await self._pause()
             case Resume():
                 await self._resume()
-            case Lost(subscription, _):
+            case SubscriptionLost(subscription, _):
                 await self._reopen(subscription)
-            case Unopened(source, error):
+            case SubscribeFailed(source, error):
                 at, worker = self._config.now(), self._config.worker
                 self.ctx.emit(
                     QueueUnavailable(
-                        at=at, worker=worker, lane_tier=source.tier, priority=source.priority, error=str(error)
+                        at=at, worker=worker, queue_tier=source.tier, priority=source.priority, error=str(error)
                     )
                 )
             case Exception():  # a job of the executor failed, which is a bug
@@ -316,7 +326,7 @@ class TierExecutor(Actor[Any]):
             return "another task is to be run alone"
         return "draining" if self._draining else "paused" if self._pause_state.paused else None
 
-    def _refusal(self, held: Held) -> str | None:
+    def _refusal(self, held: HeldTask) -> str | None:
         """Return why a task that was out of the run queue for a moment must not go there."""
         return "its queue is paused" if held.subscription.queue in self._intake.paused else self._refuses
 
@@ -327,7 +337,7 @@ class TierExecutor(Actor[Any]):
 
     # -- the way of a task: delivered, admitted, started, run, recorded, settled
 
-    def _deliver(self, subscription: Subscription, delivery: Delivery) -> None:
+    def _deliver(self, subscription: QueueSubscription, delivery: Delivery) -> None:
         self._delivered.append((subscription, delivery))
         self._go_on_soon()
 
@@ -346,10 +356,10 @@ class TierExecutor(Actor[Any]):
                 self._admit(subscription, delivery, at, since)
         self._start_tasks()
 
-    def _admit(self, subscription: Subscription, delivery: Delivery, at: datetime, since: float) -> None:
+    def _admit(self, subscription: QueueSubscription, delivery: Delivery, at: datetime, since: float) -> None:
         """Put a task into the run queue, unless something else must happen first."""
         held = self._admission.read(subscription, delivery, at=at, since=since)
-        if isinstance(held, Refused):
+        if isinstance(held, Rejection):
             self._jobs.start(self._refuse(held))
         elif held.task in self._cancelled:
             self._jobs.start(self._settle(held, Cancelled()))
@@ -384,9 +394,9 @@ class TierExecutor(Actor[Any]):
         elif self._free_since is None:
             self._free_since = self.ctx.now()
 
-    async def _run(self, held: Held) -> None:
+    async def _run(self, held: HeldTask) -> None:
         """Run one attempt, release its share of the tier, and settle its outcome."""
-        place = Place(held, self._suspend, self._unsuspend, self._jobs.loop)
+        place = TaskSlot(held, self._suspend, self._unsuspend, self._jobs.loop)
         current.set(place)
         outcome = await self._execute(held, place)
         self._ended += 1
@@ -403,7 +413,7 @@ class TierExecutor(Actor[Any]):
             self._is_recording = True
             self._jobs.start(self._record_results())
 
-    async def _execute(self, held: Held, place: Place) -> Outcome:
+    async def _execute(self, held: HeldTask, place: TaskSlot) -> Outcome:
         """Run one attempt until it ends or is stopped, and return its outcome."""
         job, task, config, now = cast("Job", held.job), held.task, self._config, self._config.now()
         unrun = held.stopped or too_late(task, now, self._store.clock)
@@ -416,7 +426,7 @@ class TierExecutor(Actor[Any]):
                 worker=config.worker,
                 task_id=task.id,
                 name=task.name,
-                lane_tier=held.source.tier,
+                queue_tier=held.source.tier,
                 priority=held.source.priority,
                 attempt=task.attempt,
                 traceparent=task.traceparent,
@@ -435,20 +445,20 @@ class TierExecutor(Actor[Any]):
                 raise
             return held.stopped
         except Exception as error:  # a bug in fogactors: an exception of the task itself is an outcome
-            outcome = GaveUp("failed", error_info(error))
+            outcome = FailedPermanently("failed", error_info(error))
         finally:
             held.job = None  # nobody may cancel the rest
             held.ended = config.now()
         # A stopped attempt may have failed because of the cancellation.
         return outcome if held.stopped is None or isinstance(outcome, Succeeded) else held.stopped
 
-    def _on_abandoned(self, held: Held, place: Place) -> Callable[[], None]:
+    def _on_abandoned(self, held: HeldTask, place: TaskSlot) -> Callable[[], None]:
         """Note that a thread runs on after its time limit. Return what to call at its end."""
         held.is_abandoned = True
         self.ctx.emit(ThreadAbandoned(**event_fields(held, self._config.worker, self._config.now())))
         return partial(self._release, held, place)
 
-    def _release(self, held: Held, place: Place) -> None:
+    def _release(self, held: HeldTask, place: TaskSlot) -> None:
         """Give the share of a task that has ended to the next one."""
         place.is_over = True
         if held.definition.limit is not None:
@@ -475,7 +485,7 @@ class TierExecutor(Actor[Any]):
             many = True  # if others have ended meanwhile
         self._is_recording = False
 
-    async def _settle(self, held: Held, outcome: Outcome) -> None:
+    async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
         if isinstance(outcome, Mismatch):
             held.mismatch = outcome.why
             step = partial(self._offer_to_others, held)
@@ -486,7 +496,7 @@ class TierExecutor(Actor[Any]):
             self._jobs.start(self._limiter.withdraw(held, held.definition.limit))
         self._settled(held)
 
-    def _settled(self, held: Held) -> None:
+    def _settled(self, held: HeldTask) -> None:
         if held.task.id in self._steps.users:
             self._steps.users.remove(held.task.id)
             if held.result is not None:
@@ -499,13 +509,13 @@ class TierExecutor(Actor[Any]):
         self._count_settled(held.subscription)
         self._on_task_released(held)
 
-    def _count_settled(self, subscription: Subscription) -> None:
+    def _count_settled(self, subscription: QueueSubscription) -> None:
         if self._intake.settled(subscription):
             self._jobs.start(self._intake.close_channel(subscription))
 
     # -- tasks that leave this way
 
-    async def _refuse(self, refused: Refused) -> None:
+    async def _refuse(self, refused: Rejection) -> None:
         self.ctx.emit(refused.event(self._config.worker))
         delivery, letter = refused.delivery, refused.letter
         await self._settler.retry_until_published(
@@ -515,7 +525,7 @@ class TierExecutor(Actor[Any]):
         if refused.task is not None:
             self._flows.on_settled(refused.task)
 
-    async def _look_up(self, held: Held) -> None:
+    async def _look_up(self, held: HeldTask) -> None:
         """Queue a task that may have run before or may be early, unless it is settled without a run."""
         held.looked_up = True
         if await self._settler.retry_until_published(held.delivery, lambda: self._settle_unrun(held)) is False:
@@ -526,12 +536,12 @@ class TierExecutor(Actor[Any]):
         else:
             self._settled(held)
 
-    async def _settle_unrun(self, held: Held) -> bool:
+    async def _settle_unrun(self, held: HeldTask) -> bool:
         """Settle a task that must not run here and now. Return whether that was so. Raises `BusError`."""
         rest_s = early_by(held, self._config.now(), self._store.clock)
         # Only by the store's time: a wrong local clock would reject every task.
         if self._store.clock.is_shared and (problem := too_far(rest_s)) is not None:
-            await self._settler.gave_up(held, GaveUp("rejected", error_info(TaskDefinitionError(problem))))
+            await self._settler.gave_up(held, FailedPermanently("rejected", error_info(TaskDefinitionError(problem))))
         elif rest_s > 0:
             await self._settler.delay(held, rest_s)
         elif is_unknown(held) and not may_have_run(held):
@@ -548,31 +558,31 @@ class TierExecutor(Actor[Any]):
             return False
         return True
 
-    async def _offer_to_others(self, held: Held) -> None:
+    async def _offer_to_others(self, held: HeldTask) -> None:
         """Republish a task that another executor may know, until it has waited too long. Raises `BusError`."""
-        at, for_s = self._config.now(), self._config.unknown_for_s
+        at, timeout_s = self._config.now(), self._config.unknown_for_s
         if expired := too_late(held.task, at, self._store.clock):
             await self._settler.gave_up(held, expired)
             return
-        rest_s = for_s - held.task.unknown_s
+        rest_s = timeout_s - held.task.unknown_s
         if rest_s <= 0:  # For an unknown name, admission has checked this already.
             error = TaskArgumentError(unmatched(held.mismatch, held.task.unknown_s))
-            await self._settler.gave_up(held, GaveUp("bad_arguments", error_info(error)))
+            await self._settler.gave_up(held, FailedPermanently("bad_arguments", error_info(error)))
             return
         if self._unknown.is_new_name(held.task.name):
             fields = event_fields(held, self._config.worker, at)
-            self.ctx.emit(TaskUnknown(**fields, for_s=for_s, mismatch=held.mismatch))
+            self.ctx.emit(TaskUnknown(**fields, timeout_s=timeout_s, mismatch=held.mismatch))
         await self._settler.offer_to_others(held, min(rest_s, next_delay_s(held.task.unknown_s)))
         self._unknown.add(held, at, self.ctx.now())
 
-    def _cancel(self, which: Callable[[Task], bool]) -> None:
+    def _cancel(self, which: Callable[[TaskMessage], bool]) -> None:
         for held in self._queue.running:
             if which(held.task):
                 self._stop_attempt(held, Cancelled())
         for held in self._queue.pull(lambda held: which(held.task)):
             self._jobs.start(self._settle(held, Cancelled()))
 
-    def _stop_attempt(self, held: Held, outcome: Cancelled | Crashed | NotRun) -> None:
+    def _stop_attempt(self, held: HeldTask, outcome: Cancelled | Crashed | NotRun) -> None:
         if held.job is None:
             return  # its function has ended
         is_first = held.stopped is None
@@ -592,7 +602,7 @@ class TierExecutor(Actor[Any]):
         """Hold more tasks in reserve while they are short, and fewer while they are long."""
         config, now = self._config, self.ctx.now()
         passed_s = now - self._counted_since
-        if not config.follows_pace or passed_s < self._config.timings.executor_tick_s / 2:
+        if not config.adaptive_prefetch or passed_s < self._config.timings.executor_tick_s / 2:
             return
         self._pace = max(self._ended / passed_s, self._pace / 2)  # a short break changes little
         self._counted_since, self._ended = now, 0
@@ -603,7 +613,7 @@ class TierExecutor(Actor[Any]):
         for held in self._queue.pull_beyond(most):
             self._jobs.start(self._settle(held, NotRun("it would wait here for more than a second")))
 
-    async def _reopen(self, subscription: Subscription) -> None:
+    async def _reopen(self, subscription: QueueSubscription) -> None:
         """Subscribe again after the broker cancelled a consumer."""
         if self._bus.is_open:  # otherwise the link ends next, and the supervisor restarts this executor
             # The channel is closed, so the broker redelivers its queued tasks. Running tasks may finish.
@@ -617,10 +627,10 @@ class TierExecutor(Actor[Any]):
 
     # -- steps of flows
 
-    async def _run_step(self, held: Held, limit: Limit | None) -> None:
+    async def _run_step(self, held: HeldTask, limit: Limit | None) -> None:
         """Run a step of a flow. Its input is read first, because the key of its limit may be in it."""
         prepared = await self._flows.prepare(held.task, held.definition)
-        if isinstance(prepared, Task):
+        if isinstance(prepared, TaskMessage):
             held.task = prepared
             if why := held.definition.mismatch(prepared.args):
                 held.stopped = held.stopped or Mismatch(why)
@@ -630,7 +640,7 @@ class TierExecutor(Actor[Any]):
 
     # -- tasks with a limit
 
-    async def _run_limited(self, held: Held, limit: Limit) -> None:
+    async def _run_limited(self, held: HeldTask, limit: Limit) -> None:
         """Run a task if it gets a permit. Otherwise release its share of the tier, and let it wait."""
         if held is self._suspect or held.stopped or too_late(held.task, self._config.now(), self._store.clock):
             return await self._run(held)  # a suspect has its permit, and the others end without a run
@@ -640,12 +650,12 @@ class TierExecutor(Actor[Any]):
             self._release_unrun(held)
             if is_json(held.task.args, dict):  # The submitter's version of the task may have another `per`.
                 return await self._settle(held, Mismatch(str(error)))
-            return await self._settle(held, GaveUp("bad_arguments", error_info(error)))
+            return await self._settle(held, FailedPermanently("bad_arguments", error_info(error)))
         if delay_s is not None:
             return await self._wait_for_permit(held, delay_s)
         return await self._run_permitted(held)
 
-    async def _run_permitted(self, held: Held) -> None:
+    async def _run_permitted(self, held: HeldTask) -> None:
         """Run a task that has its permit, after the checks that other tasks get at their delivery."""
         if held.looked_up and not self._settler.has_start(held):
             look_up = partial(self._settler.settle_if_over, held)
@@ -663,7 +673,7 @@ class TierExecutor(Actor[Any]):
         self._isolate(held)
         return self._queue.put(held)
 
-    async def _wait_for_permit(self, held: Held, delay_s: float) -> None:
+    async def _wait_for_permit(self, held: HeldTask, delay_s: float) -> None:
         """Let a task wait in a delay queue, or here if `delay_s` is 0."""
         self._release_unrun(held)
         if self._settler.has_start(held):
@@ -683,23 +693,23 @@ class TierExecutor(Actor[Any]):
             if self._intake.is_crowded(held.subscription):
                 self._replace(held.subscription)
 
-    def _on_permit_lost(self, held: Held) -> None:
+    def _on_permit_lost(self, held: HeldTask) -> None:
         # As a crash, which is counted: a task that blocks the loop loses its permit each time, and would run for ever.
         self._stop_attempt(held, Crashed("it lost its permit"))
         self._hand_back_all("it lost its permit", lambda each: each is held)  # a suspect waits with its permit
 
-    def _release_unrun(self, held: Held) -> None:
+    def _release_unrun(self, held: HeldTask) -> None:
         self._queue.release(held)
         self._go_on_soon()
 
-    def _wake(self, held: Held) -> None:
+    def _wake(self, held: HeldTask) -> None:
         held.woken = self.ctx.now()
         self._queue.wake(held)
         self._go_on_soon()
 
     # -- tasks that wait for other tasks
 
-    def _suspend(self, held: Held) -> None:
+    def _suspend(self, held: HeldTask) -> None:
         """Release the share of a running task that waits for another task, which may need it."""
         self._queue.release(held)
         self._go_on_soon()
@@ -711,7 +721,7 @@ class TierExecutor(Actor[Any]):
         if subscription.suspended + subscription.limited >= subscription.prefetch:  # the broker sends no more
             self._replace(subscription)
 
-    def _unsuspend(self, held: Held) -> anyio.Event:
+    def _unsuspend(self, held: HeldTask) -> anyio.Event:
         """Ask for the share of a suspended task. The event is set when the task has it."""
         self._clear_suspended(held)
         ready = anyio.Event()
@@ -719,32 +729,32 @@ class TierExecutor(Actor[Any]):
         self._go_on_soon()
         return ready
 
-    def _replace(self, subscription: Subscription) -> None:
+    def _replace(self, subscription: QueueSubscription) -> None:
         self._jobs.start(self._intake.replace(subscription))
 
-    def _clear_suspended(self, held: Held) -> None:
+    def _clear_suspended(self, held: HeldTask) -> None:
         if held.is_suspended:
             held.is_suspended = False
             held.subscription.suspended -= 1
 
-    def _hand_back_all(self, why: str, which: Callable[[Held], bool] = lambda _: True) -> None:
+    def _hand_back_all(self, why: str, which: Callable[[HeldTask], bool] = lambda _: True) -> None:
         for held in self._queue.pull(which):
             self._jobs.start(self._settle(held, NotRun(why)))
 
     # -- isolating a suspect
 
-    def _isolate(self, suspect: Held) -> None:
+    def _isolate(self, suspect: HeldTask) -> None:
         """Run a task alone that may be crashing its executors, because a crash counts for every task they hold."""
         self._suspect = suspect
         fields = event_fields(suspect, self._config.worker, self._config.now())
         self.ctx.emit(TaskIsolated(**fields, crashes=suspect.crashes))
         self._jobs.start(self._hand_back_others(suspect))
 
-    async def _hand_back_others(self, suspect: Held) -> None:
+    async def _hand_back_others(self, suspect: HeldTask) -> None:
         await self._intake.cancel_all()
         self._hand_back_all("another task is to be run alone", lambda held: held is not suspect)
 
-    def _on_task_released(self, held: Held) -> None:
+    def _on_task_released(self, held: HeldTask) -> None:
         """Resume consuming once the isolated task is settled or suspended."""
         if self._suspect is None:
             return
@@ -845,7 +855,7 @@ class TierExecutor(Actor[Any]):
         await self._jobs.wait_idle(KILL_S)
 
 
-async def _in_span(span: Span, attempt: Awaitable[Outcome], held: Held) -> Outcome:
+async def _in_span(span: Span, attempt: Awaitable[Outcome], held: HeldTask) -> Outcome:
     """Run an attempt in the span of its trace, and record its failure there."""
     with span as record_error:
         outcome = await attempt

@@ -17,15 +17,15 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
-from fogactors.messages import DeadLetter, Reason, Task
+from fogactors.messages import DeadLetter, Reason, TaskMessage
 from fogactors.store.clock import SKEW_TOLD_S, Clock, skew_text
 from fogactors.store.flows import FLOW
 from fogactors.tasks.deadletter import DIED, from_delivery, of_task
-from fogactors.tasks.events import TaskRefused
-from fogactors.tasks.executor.attempt import GaveUp
-from fogactors.tasks.executor.intake import Subscription
-from fogactors.tasks.executor.settle import CRASHES_ALLOWED, Held, failed_deliveries
-from fogactors.tasks.requests import TaskWhere
+from fogactors.tasks.events import TaskRejected
+from fogactors.tasks.executor.attempt import FailedPermanently
+from fogactors.tasks.executor.intake import QueueSubscription
+from fogactors.tasks.executor.settle import CRASHES_ALLOWED, HeldTask, failed_deliveries
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry
 from fogactors.tasks.task import task as define
@@ -59,22 +59,22 @@ UNKNOWN_TASK: Final = _unknown
 """The definition of a held task whose name or signature this executor does not know. It never runs."""
 
 
-class Refused(Struct, frozen=True):
+class Rejection(Struct, frozen=True):
     """A delivery that cannot be run, and its dead letter. `task` is `None` if the message is no task."""
 
-    subscription: Subscription
+    subscription: QueueSubscription
     delivery: Delivery
     letter: DeadLetter
-    task: Task | None = None
+    task: TaskMessage | None = None
 
-    def event(self, worker: str) -> TaskRefused:
+    def event(self, worker: str) -> TaskRejected:
         letter, source = self.letter, self.subscription.source
-        return TaskRefused(
+        return TaskRejected(
             at=letter.last,
             worker=worker,
             task_id=letter.task_id or "",
             name=letter.name or "",
-            lane_tier=source.tier,
+            queue_tier=source.tier,
             priority=source.priority,
             attempt=letter.attempts,
             reason=letter.reason,
@@ -94,7 +94,9 @@ class Admission:
         self._longest_s = longest_s(config.consumer_timeout_s)
         self._unknown_for_s = config.unknown_for_s
 
-    def read(self, subscription: Subscription, delivery: Delivery, *, at: datetime, since: float) -> Held | Refused:
+    def read(
+        self, subscription: QueueSubscription, delivery: Delivery, *, at: datetime, since: float
+    ) -> HeldTask | Rejection:
         """Return the task of a delivery, or the reason to refuse it.
 
         Args:
@@ -104,9 +106,9 @@ class Admission:
             since: the same moment on the event loop's clock.
         """
         try:
-            task = decode(delivery.body, Task, delivery.content_type)
+            task = decode(delivery.body, TaskMessage, delivery.content_type)
         except WireError:
-            return Refused(subscription, delivery, from_delivery(delivery, at))
+            return Rejection(subscription, delivery, from_delivery(delivery, at))
         source = subscription.source
         try:
             self._check(task, delivery)
@@ -114,7 +116,9 @@ class Admission:
                 definition = self._registry.get(task.name)
             except UnknownTask as error:
                 if task.unknown_s < self._unknown_for_s:
-                    return Held(task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, self._time_limit_s)
+                    return HeldTask(
+                        task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, self._time_limit_s
+                    )
                 if task.unknown_s:
                     raise UnknownTask(f"no executor knew it for {duration(task.unknown_s)}; {error}") from None
                 raise
@@ -130,13 +134,13 @@ class Admission:
         except Exception as error:  # an unexpected error ends this delivery, not the executor
             info, reason = error_info(error), _REASONS.get(type(error), "rejected")
             ran = task.attempt - 1 + failed_deliveries(task, delivery)
-            return Refused(subscription, delivery, of_task(task, delivery, reason, info, attempts=ran, at=at), task)
+            return Rejection(subscription, delivery, of_task(task, delivery, reason, info, attempts=ran, at=at), task)
         # The arguments of a flow step are checked later, when its input has been read.
         if FLOW not in task.id and (why := definition.mismatch(task.args)):
-            return Held(task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, limit_s, mismatch=why)
-        return Held(task, definition, delivery, subscription, source, amount, since, limit_s)
+            return HeldTask(task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, limit_s, mismatch=why)
+        return HeldTask(task, definition, delivery, subscription, source, amount, since, limit_s)
 
-    def _check(self, task: Task, delivery: Delivery) -> None:
+    def _check(self, task: TaskMessage, delivery: Delivery) -> None:
         size = len(delivery.body)
         if size > self._max_body + GROWTH_BYTES:
             # Other clients may publish larger messages. They could be run, but not retried or kept as a dead letter.
@@ -152,7 +156,7 @@ _NOTHING: Final = Amount(0.0, 0)
 _REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", WorkerLost: "worker_lost"}
 
 
-def is_suspect(held: Held) -> bool:
+def is_suspect(held: HeldTask) -> bool:
     """Return whether a task may be crashing its executors, which costs all other tasks there a delivery.
 
     A task in a worker process crashes only that process. A task with many failed deliveries may be breaking
@@ -162,17 +166,17 @@ def is_suspect(held: Held) -> bool:
     return held.definition.mode != "process" and (held.crashes >= SUSPECT_AFTER or often)
 
 
-def is_unknown(held: Held) -> bool:
+def is_unknown(held: HeldTask) -> bool:
     """Return whether only another executor may know the task."""
     return held.definition is UNKNOWN_TASK
 
 
-def may_have_run(held: Held) -> bool:
+def may_have_run(held: HeldTask) -> bool:
     """Return whether a task may already have a result. For a fresh delivery the store need not be asked."""
     return held.delivery.redelivered or held.task.attempt > 1 or held.task.hops > 0
 
 
-def is_checked_later(held: Held) -> bool:
+def is_checked_later(held: HeldTask) -> bool:
     """Return whether the store is asked about earlier runs only when the task has a permit.
 
     A task with a limit may come by many times before that. A redelivery is checked at once, to count its crash. So is a
@@ -181,7 +185,7 @@ def is_checked_later(held: Held) -> bool:
     return held.definition.limit is not None and held.task.hops > 0 and not held.delivery.redelivered
 
 
-def early_by(held: Held, now: datetime, clock: Clock) -> float:
+def early_by(held: HeldTask, now: datetime, clock: Clock) -> float:
     """Return how many seconds a task must still wait; 0 if it may start now.
 
     The store's clock decides if it is known, otherwise the delay queue that the task comes from. The clock of this
@@ -198,7 +202,7 @@ def early_by(held: Held, now: datetime, clock: Clock) -> float:
     return 0.0 if close_enough(rest_s) else rest_s
 
 
-def too_late(task: Task, now: datetime, clock: Clock) -> GaveUp | None:
+def too_late(task: TaskMessage, now: datetime, clock: Clock) -> FailedPermanently | None:
     """Return the outcome of a task whose deadline passed before its first start, otherwise `None`.
 
     Without the store's clock no task expires: a late run does less harm than a wrong clock.
@@ -208,10 +212,10 @@ def too_late(task: Task, now: datetime, clock: Clock) -> GaveUp | None:
     text = f"its deadline was {task.deadline.isoformat()}, and it had not started by {now.isoformat()}"
     if abs(clock.skew_s) >= SKEW_TOLD_S:
         text = f"{text}, the store's time; {skew_text(clock.skew_s)}"
-    return GaveUp("expired", error_info(TaskExpired(text)))
+    return FailedPermanently("expired", error_info(TaskExpired(text)))
 
 
-def waited_s(task: Task, now: datetime) -> float:
+def waited_s(task: TaskMessage, now: datetime) -> float:
     """Return the seconds since a task was created, or since it was allowed to start."""
     ready = task.created if task.not_before is None else max(task.created, task.not_before)
     return max(0.0, (now - ready).total_seconds())
@@ -231,7 +235,7 @@ class UnknownTasks:
     def __init__(self, worker: str) -> None:
         self._worker = worker
         self._names: set[str] = set()
-        self._delayed: dict[str, tuple[float, TaskWhere]] = {}
+        self._delayed: dict[str, tuple[float, HeldTaskStatus]] = {}
 
     def is_new_name(self, name: str) -> bool:
         """Return whether a name is seen for the first time, so that it is logged once and not for each task."""
@@ -242,7 +246,7 @@ class UnknownTasks:
         self._names.add(name)
         return True
 
-    def add(self, held: Held, at: datetime, now: float) -> None:
+    def add(self, held: HeldTask, at: datetime, now: float) -> None:
         """Remember a task that is now in a delay queue.
 
         Args:
@@ -254,7 +258,7 @@ class UnknownTasks:
             del self._delayed[next(iter(self._delayed))]
         delay_s = next_delay_s(held.task.unknown_s)
         why = f" with these arguments ({held.mismatch})" if held.mismatch else ""
-        where = TaskWhere(
+        where = HeldTaskStatus(
             state="waiting",
             name=held.task.name,
             attempt=held.task.attempt,
@@ -269,7 +273,7 @@ class UnknownTasks:
         """Return up to `REPORTED_NAMES` names of the tasks that are still in a delay queue."""
         return tuple(sorted({where.name for until, where in self._delayed.values() if until > now})[:REPORTED_NAMES])
 
-    def where(self, task_id: str, now: float) -> TaskWhere | None:
+    def where(self, task_id: str, now: float) -> HeldTaskStatus | None:
         """Return the state of a task while it is in the delay queue, otherwise `None`."""
         until, where = self._delayed.get(task_id, (now, None))
         if until <= now:

@@ -27,8 +27,8 @@ from fogactors.errors import (
     TaskResultError,
     TimeLimitExceeded,
 )
-from fogactors.messages import ErrorInfo, Reason, Task
-from fogactors.tasks.context import About
+from fogactors.messages import ErrorInfo, Reason, TaskMessage
+from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.process.frames import Done, Failed, Mismatched, Skipped
 from fogactors.tasks.process.pool import ProcessPool
@@ -50,14 +50,14 @@ class Succeeded(Struct, frozen=True):
     note: str | None = None
 
 
-class TryAgain(Struct, frozen=True):
+class RetryLater(Struct, frozen=True):
     """The attempt failed, and the retry policy allows another one in `delay_s` seconds."""
 
     error: ErrorInfo
     delay_s: float
 
 
-class GaveUp(Struct, frozen=True):
+class FailedPermanently(Struct, frozen=True):
     """The task failed, and no attempt is left."""
 
     reason: Reason
@@ -86,10 +86,10 @@ class Cancelled(Struct, frozen=True):
     """The task was cancelled while this executor had it."""
 
 
-Outcome = Cancelled | Succeeded | TryAgain | GaveUp | Crashed | NotRun | Mismatch
+Outcome = Cancelled | Succeeded | RetryLater | FailedPermanently | Crashed | NotRun | Mismatch
 
 
-def error_of(outcome: TryAgain | GaveUp | Crashed | NotRun | Mismatch) -> ErrorInfo:
+def error_of(outcome: RetryLater | FailedPermanently | Crashed | NotRun | Mismatch) -> ErrorInfo:
     """Return why an attempt did not succeed."""
     match outcome:
         case Crashed(text):
@@ -102,7 +102,7 @@ def error_of(outcome: TryAgain | GaveUp | Crashed | NotRun | Mismatch) -> ErrorI
             return outcome.error
 
 
-def _bind(definition: TaskDef[..., Any], task: Task) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
     try:
         return definition.bind(task)
     except Exception:
@@ -143,7 +143,7 @@ class Attempt:
     async def run(
         self,
         job: Job,
-        task: Task,
+        task: TaskMessage,
         definition: TaskDef[..., Any],
         on_abandoned: Callable[[], Callable[[], None]],
         *,
@@ -176,7 +176,7 @@ class Attempt:
         except StartFailed as error:  # counting it would use up the attempts of every task where no process starts
             return NotRun(str(error))
         except TaskArgumentError as error:
-            return GaveUp("bad_arguments", error_info(error))
+            return FailedPermanently("bad_arguments", error_info(error))
         except _Remote as remote:
             failed = remote.failed
             return self._failed(task, definition.retry, failed.error, failed.retryable, failed.retry_after_s)
@@ -198,13 +198,13 @@ class Attempt:
             return done
         return Succeeded(_NULL, f"it has {size} bytes, more than {self._inline_bytes}; store it and return where")
 
-    def _raised(self, task: Task, policy: RetryPolicy, error: BaseException) -> Outcome:
+    def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> Outcome:
         asked_s = error.delay if isinstance(error, Retry) else None
         return self._failed(task, policy, error_info(error), policy.retries(error), asked_s)
 
     def _failed(
         self,
-        task: Task,
+        task: TaskMessage,
         policy: RetryPolicy,
         error: ErrorInfo,
         retryable: bool,
@@ -214,7 +214,7 @@ class Attempt:
         # The submitter sets the number of attempts; the definition sets the delays and the errors to retry.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
         delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, asked_s=asked_s)
-        return GaveUp(reason, error) if delay_s is None else TryAgain(error, delay_s)
+        return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
     async def _in_loop(
         self, job: Job, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], limit_s: float
@@ -249,11 +249,11 @@ class Attempt:
             self._limits.start(job, limit_s)
             await self._threads.run(thread)
         except asyncio.CancelledError:
-            runs_on = thread.abandon(on_abandoned)
+            still_running = thread.abandon(on_abandoned)
             if not self._limits.is_over(job):
                 raise
             text = f"it ran longer than its time limit of {limit_s:g} s"
-            if runs_on:
+            if still_running:
                 text += (
                     "; it is a thread and cannot be stopped, so it may still run (with process=True it can be killed)"
                 )
@@ -271,7 +271,7 @@ class Attempt:
         return returned
 
     async def _in_process(
-        self, task: Task, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None
+        self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None
     ) -> Succeeded | Mismatch:
         outcome = await self._pool.run(
             definition.module,
@@ -279,7 +279,7 @@ class Attempt:
             bytes(task.args),
             timeout=limit_s,
             memory_mb=memory_mb,
-            about=About.of(task),
+            about=AttemptInfo.of(task),
         )
         match outcome:
             case Done(value, note):

@@ -13,7 +13,7 @@ from typing import Final
 import anyio
 
 from fogactors.errors import StoreError, WireError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store.types import Store
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
@@ -65,10 +65,10 @@ class Cancellations(Loader):
         self._recorded: dict[str, int] = {}
         self._told: dict[str, int] = {}
 
-    def __contains__(self, task: Task) -> bool:
+    def __contains__(self, task: TaskMessage) -> bool:
         return task.generation <= max(self._recorded.get(task.id, -1), self._told.get(task.id, -1))
 
-    def should_stop(self, task: Task) -> bool:
+    def should_stop(self, task: TaskMessage) -> bool:
         """Return whether a task is cancelled, or its flow. The replay of a step runs without its flow."""
         return task in self or (not task.generation and flow_of(task) in self._recorded)
 

@@ -29,7 +29,7 @@ class ExecutorConfig:
     tier: str
     look_ahead: int = 1
     """Deliveries to hold from each queue beyond those that can run at the same time."""
-    follows_pace: bool = True
+    adaptive_prefetch: bool = True
     """Whether to hold more of them while tasks are short, see `policy.reserve`."""
     guarantee_every: int = 10
     """A queue with waiting tasks gets at least one start in this many."""

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskResultError, WireError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store.breaker import GuardedStore
 from fogactors.store.flows import ResultPage, node_of
-from fogactors.tasks.executor.attempt import Cancelled, GaveUp, NotRun
+from fogactors.tasks.executor.attempt import Cancelled, FailedPermanently, NotRun
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.flows.advance import WINDOW, Advancer
 from fogactors.tasks.flows.results import current_results, paged_type, read_items, read_value
@@ -38,7 +38,9 @@ class FlowSteps:
         self._advancing: dict[str, bool] = {}
         """The flows that a job advances now, and whether another step has ended meanwhile."""
 
-    async def prepare(self, task: Task, definition: TaskDef[..., Any]) -> Task | Cancelled | GaveUp | NotRun:
+    async def prepare(
+        self, task: TaskMessage, definition: TaskDef[..., Any]
+    ) -> TaskMessage | Cancelled | FailedPermanently | NotRun:
         """Return a step with the result before it among its arguments, or the outcome of a step that must not run."""
         if (flow_id := flow_of(task)) is None:
             return task
@@ -63,13 +65,13 @@ class FlowSteps:
         except StoreError as error:
             return NotRun(f"the result before it cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:
-            return GaveUp("bad_arguments", error_info(error))
+            return FailedPermanently("bad_arguments", error_info(error))
 
     def forget(self, flow_id: str) -> None:
         """Ask the store again before the next step of a flow."""
         self._has_ended.pop(flow_id, None)
 
-    def on_settled(self, task: Task) -> None:
+    def on_settled(self, task: TaskMessage) -> None:
         """Advance the flow of a step. While the store is unavailable, that is left to the reaper."""
         if (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
             if flow_id not in self._advancing:
@@ -111,7 +113,7 @@ class FlowSteps:
             yield from_json(each, item)
 
 
-def flow_of(task: Task) -> str | None:
+def flow_of(task: TaskMessage) -> str | None:
     """Return the id of a step's flow; `None` for a plain task, also if its id only looks like that of a step."""
     found = node_of(task.id)
     return found[0] if found is not None and found[0] == task.causation_id else None

@@ -12,9 +12,9 @@ import msgspec.inspect as types
 import psutil
 from msgspec import Struct
 
-from fogactors.messages import Count, Number, Priority, Seconds, Text, Tries
+from fogactors.messages import AttemptCount, Count, Number, Priority, Seconds, Text
 from fogactors.tasks.executor.run_queue import Load
-from fogactors.tasks.requests import TaskWhere
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
 
 MOST_RUNNING: Final = 100
@@ -41,7 +41,7 @@ class Inspection(Struct, frozen=True):
     worker: Text
     load: Load
     refuses: Text | None
-    running: dict[Text, TaskWhere]
+    running: dict[Text, HeldTaskStatus]
     machine: Machine
 
 
@@ -61,7 +61,7 @@ _KINDS: Final[dict[type, Kind]] = {
 }
 
 
-class Parameter(Struct, frozen=True):
+class ParameterInfo(Struct, frozen=True):
     """A parameter of a task. Its default is not told, because it may be a secret."""
 
     name: Text
@@ -76,12 +76,12 @@ class Signature(Struct, frozen=True, kw_only=True):
     service: Text
     name: Text
     summary: str
-    parameters: list[Parameter]
+    parameters: list[ParameterInfo]
     priority: Priority
     tier: Text | None
     cpu: Number | None
     memory_mb: Count | None
-    max_attempts: Tries
+    max_attempts: AttemptCount
     time_limit: Seconds | None
     deadline_s: Seconds | None
 
@@ -101,8 +101,8 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
     )
 
 
-def _parameter(name: str, hint: Any, is_required: bool) -> Parameter:
+def _parameter(name: str, hint: Any, is_required: bool) -> ParameterInfo:
     info, annotation = types.type_info(hint), inspect.formatannotation(hint)
     if isinstance(info, types.StructType | types.DataclassType | types.TypedDictType):
         annotation += f" with {', '.join(field.encode_name for field in info.fields)}"
-    return Parameter(name, annotation, _KINDS.get(type(info), "json"), is_required)
+    return ParameterInfo(name, annotation, _KINDS.get(type(info), "json"), is_required)

@@ -30,7 +30,7 @@ SUBSCRIBE_AGAIN_S: Final = 0.1
 
 
 @dataclass(slots=True, eq=False)
-class Subscription:
+class QueueSubscription:
     """One consumer and its deliveries.
 
     Attributes:
@@ -63,14 +63,14 @@ class Subscription:
     limited: int = 0
 
 
-class Lost(Struct, frozen=True):
+class SubscriptionLost(Struct, frozen=True):
     """The message for a consumer that the broker has cancelled."""
 
-    subscription: Subscription
+    subscription: QueueSubscription
     reason: str
 
 
-class Unopened(Struct, frozen=True):
+class SubscribeFailed(Struct, frozen=True):
     """The message for a queue of the own tier that is unavailable. The intake keeps trying."""
 
     source: Source
@@ -105,8 +105,8 @@ class Intake:
         own: str,
         *,
         prefetch: int,
-        deliver: Callable[[Subscription, Delivery], None],
-        tell: Callable[[Lost | Unopened], None],
+        deliver: Callable[[QueueSubscription, Delivery], None],
+        tell: Callable[[SubscriptionLost | SubscribeFailed], None],
         wanted: Callable[[], bool] = lambda: True,
         routes: Routes | None = None,
         topology: Topology | None = None,
@@ -120,7 +120,7 @@ class Intake:
         self._wanted = wanted
         self.generation = 0
         self.paused: frozenset[str] = frozenset()
-        self._open: list[Subscription] = []
+        self._open: list[QueueSubscription] = []
         routes = routes or TierRoutes(tiers.lightest.name)
         self._topology = topology
         self._declaring = anyio.Lock()
@@ -139,7 +139,7 @@ class Intake:
         return any(each.helps and not each.cancelled for each in self._open)
 
     @property
-    def active(self) -> list[Subscription]:
+    def active(self) -> list[QueueSubscription]:
         """The subscriptions that should get deliveries."""
         return [each for each in self._open if each.consumer is not None and not each.cancelled]
 
@@ -178,8 +178,8 @@ class Intake:
     async def keep_trying(self, source: Source) -> None:
         """Subscribe to a queue of the own tier, and repeat it until it works or is no longer wanted.
 
-        The first failure is reported as `Unopened`. A queue may be unavailable while its leader is elected. That must
-        not end the executor, because every running task would then have a failed delivery.
+        The first failure is reported as `SubscribeFailed`. A queue may be unavailable while its leader is elected. That
+        must not end the executor, because every running task would then have a failed delivery.
         """
         told, delay_s, generation = False, SUBSCRIBE_AGAIN_S, self.generation
         while self._wanted() and self.generation == generation and not self._has(source):
@@ -188,7 +188,7 @@ class Intake:
             except BusError as error:
                 if not told and self._wanted():
                     told = True
-                    self._tell(Unopened(source, error))
+                    self._tell(SubscribeFailed(source, error))
             await anyio.sleep(delay_s)
             delay_s = min(2 * delay_s, 16 * SUBSCRIBE_AGAIN_S)
         return None
@@ -211,14 +211,14 @@ class Intake:
         """Stop all consumers. Earlier deliveries can still be settled."""
         await self._cancel(list(self._open))
 
-    async def drop(self, lost: Subscription) -> bool:
+    async def drop(self, lost: QueueSubscription) -> bool:
         """Close the channel of a consumer that the broker has cancelled. Return whether to subscribe again."""
         if lost not in self._open:
             return False
         await self.close_channel(lost)
         return not lost.cancelled and not lost.replaced
 
-    def resize(self, own: int, helping: int) -> list[Subscription]:
+    def resize(self, own: int, helping: int) -> list[QueueSubscription]:
         """Set the prefetch of the own queues, and of those of smaller tiers.
 
         Return the subscriptions to replace for it: a consumer keeps the one that it began with. A small difference is
@@ -226,12 +226,12 @@ class Intake:
         """
         self._prefetch, self._helping_prefetch = own, helping
 
-        def differs(each: Subscription) -> bool:
+        def differs(each: QueueSubscription) -> bool:
             return not each.prefetch / 2 < self._prefetch_for(each.source, helps=each.helps) < each.prefetch * 2
 
         return [each for each in self.active if not each.replaced and differs(each)]
 
-    def is_crowded(self, subscription: Subscription) -> bool:
+    def is_crowded(self, subscription: QueueSubscription) -> bool:
         """Return whether tasks that wait for a permit use prefetch that other tasks need."""
         needed = max(self._helping_prefetch if subscription.helps else self._prefetch, subscription.suspended + 1)
         return not subscription.replaced and subscription.prefetch - subscription.limited < needed
@@ -241,7 +241,7 @@ class Intake:
         limited = sum(each.limited for each in self._open if each.source == source)
         return (self._helping_prefetch if helps else self._prefetch) + limited
 
-    async def replace(self, stalled: Subscription) -> None:
+    async def replace(self, stalled: QueueSubscription) -> None:
         """Subscribe again and cancel the old consumer.
 
         The old channel stays open until its deliveries are settled. If it were closed, the broker would deliver all of
@@ -259,7 +259,7 @@ class Intake:
             return
         await self._cancel([stalled])
 
-    def ended(self, subscription: Subscription) -> None:
+    def ended(self, subscription: QueueSubscription) -> None:
         """Take note that a task has ended, so that its delivery will soon be settled.
 
         If the broker has sent as many as it may, the next one is probably on its way then. Until it is here, no free
@@ -268,7 +268,7 @@ class Intake:
         if subscription.unsettled >= subscription.prefetch and not subscription.cancelled:
             self._expected_until[subscription.source] = self._clock() + REFILL_S
 
-    def settled(self, subscription: Subscription) -> bool:
+    def settled(self, subscription: QueueSubscription) -> bool:
         """Count a delivery as settled. Return whether it was the last of an ended consumer, whose channel can be
         closed."""
         self.ended(subscription)
@@ -289,7 +289,7 @@ class Intake:
         if self._queues[source] in self.paused:
             return
         prefetch = self._prefetch_for(source, helps=helps)
-        subscription = Subscription(source, self._queues[source], helps, prefetch)
+        subscription = QueueSubscription(source, self._queues[source], helps, prefetch)
 
         def on_delivery(delivery: Delivery) -> None:
             subscription.unsettled += 1
@@ -304,7 +304,7 @@ class Intake:
                 on_delivery,
                 prefetch=subscription.prefetch,
                 priority=HELP_PRIORITY if helps else OWN_PRIORITY,
-                on_lost=lambda reason: self._tell(Lost(subscription, reason)),
+                on_lost=lambda reason: self._tell(SubscriptionLost(subscription, reason)),
             )
         except BusError:
             self._open.remove(subscription)
@@ -316,7 +316,7 @@ class Intake:
         mine = (each for each in self._open if each.source == source)
         return any(not each.cancelled and not each.replaced for each in mine)
 
-    async def _cancel(self, subscriptions: list[Subscription]) -> None:
+    async def _cancel(self, subscriptions: list[QueueSubscription]) -> None:
         going = [each for each in subscriptions if not each.cancelled]
         for each in going:  # before the first await, so that `_has` does not count them any more
             each.cancelled = True
@@ -324,14 +324,14 @@ class Intake:
             if each.consumer is not None:
                 await self._end(each, each.consumer)
 
-    async def _end(self, subscription: Subscription, consumer: Consumer) -> None:
+    async def _end(self, subscription: QueueSubscription, consumer: Consumer) -> None:
         with suppress(BusError):  # the connection is gone, and the consumer with it
             await consumer.cancel()
         subscription.ended = True
         if subscription.unsettled <= 0:
             await self.close_channel(subscription)
 
-    async def close_channel(self, subscription: Subscription) -> None:
+    async def close_channel(self, subscription: QueueSubscription) -> None:
         """Close the channel of a consumer. The broker delivers its unsettled tasks again. Idempotent."""
         if subscription in self._open:
             self._open.remove(subscription)

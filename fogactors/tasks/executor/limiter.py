@@ -28,7 +28,7 @@ from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
 from fogactors.store.types import Store
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.settle import Held, event_fields
+from fogactors.tasks.executor.settle import HeldTask, event_fields
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import ServiceRoutes
 from fogactors.tasks.task import Limit
@@ -76,7 +76,7 @@ def delay_for(permit: Permit, wait: Wait) -> float:
 class _Request:
     """A task that has asked for a permit. `again_at`: when it asks again, on the event loop's clock."""
 
-    held: Held
+    held: HeldTask
     permit: Permit
     again_at: float = 0.0
 
@@ -106,8 +106,8 @@ class Limiter:
         config: ExecutorConfig,
         *,
         emit: Callable[[object], None],
-        wake: Callable[[Held], None],
-        stop: Callable[[Held], None],
+        wake: Callable[[HeldTask], None],
+        stop: Callable[[HeldTask], None],
     ) -> None:
         self._store = store
         self._config = config
@@ -117,17 +117,17 @@ class Limiter:
         self._loop = asyncio.get_running_loop()
         self._service = config.routes.service if isinstance(config.routes, ServiceRoutes) else ""
         self._channel = f"fog:limit:{self._service}"
-        self._requests: dict[Held, _Request] = {}
+        self._requests: dict[HeldTask, _Request] = {}
         self._waiting: dict[str, _Waiting] = {}
-        self._ended: dict[Held, anyio.Event] = {}
+        self._ended: dict[HeldTask, anyio.Event] = {}
         """The tasks that have a permit."""
-        self._keepers: dict[Held, asyncio.Task[None]] = {}
+        self._keepers: dict[HeldTask, asyncio.Task[None]] = {}
         self._is_needed = anyio.Event()
         self._unavailable_until: float | None = None
 
     # -- asking
 
-    async def acquire(self, held: Held, limit: Limit) -> float | None:
+    async def acquire(self, held: HeldTask, limit: Limit) -> float | None:
         """Ask for the permit of a task.
 
         Returns:
@@ -156,7 +156,7 @@ class Limiter:
             return delay_for(permit, wait)
         return delay_for(permit, wait) or (AHEAD_S if wait.position else MIN_STEP_S)
 
-    def _permit(self, held: Held, limit: Limit) -> Permit:
+    def _permit(self, held: HeldTask, limit: Limit) -> Permit:
         task = held.task
         return Permit(
             key=f"{self._service} {task.name} {held.definition.limit_key(task.args)}",
@@ -186,12 +186,12 @@ class Limiter:
 
     # -- waiting
 
-    def wait(self, held: Held) -> None:
+    def wait(self, held: HeldTask) -> None:
         """Wake a task when it should ask again."""
         self._is_needed.set()
         self._set_timer(self._waiting[self._requests[held].permit.key])
 
-    def forget(self, held: Held) -> None:
+    def forget(self, held: HeldTask) -> None:
         """Drop the request of a task, or a permit that it has not used. Its ticket keeps its position."""
         if held.started is None:
             self.release(held)
@@ -202,7 +202,7 @@ class Limiter:
             if not waiting.requests:
                 del self._waiting[request.permit.key]
 
-    async def withdraw(self, held: Held, limit: Limit) -> None:
+    async def withdraw(self, held: HeldTask, limit: Limit) -> None:
         """Take a task that will never run off the waiting list, so that the next one need not wait for it."""
         if self._unavailable_until is None:
             with suppress(StoreError, TaskArgumentError):
@@ -222,7 +222,7 @@ class Limiter:
                             self._call(self._waiting[key], ticket)
             await anyio.sleep(self._config.timings.limit_poll_s)
 
-    def _add(self, held: Held, permit: Permit) -> _Request:
+    def _add(self, held: HeldTask, permit: Permit) -> _Request:
         request = self._requests[held] = _Request(held, permit)
         insort(self._waiting.setdefault(permit.key, _Waiting()).requests, request, key=lambda it: it.permit.ticket)
         return request
@@ -247,7 +247,7 @@ class Limiter:
 
     # -- running
 
-    def release(self, held: Held) -> None:
+    def release(self, held: HeldTask) -> None:
         """Give up the permit of a task, if it has one."""
         if (ended := self._ended.pop(held, None)) is not None:
             ended.set()
@@ -262,16 +262,20 @@ class Limiter:
         if over:
             await asyncio.wait(over.values(), timeout=ANSWER_S)
 
-    async def _keep(self, held: Held, permit: Permit, since: float, ended: anyio.Event) -> None:
+    async def _keep(self, held: HeldTask, permit: Permit, since: float, ended: anyio.Event) -> None:
         """Renew a permit until its task has ended, then release it. `since`: when it was asked for."""
         sure_s, is_lost = permit.lease_s * STOP_AFTER, False
 
         def lose() -> None:
             nonlocal is_lost
             if not is_lost and not ended.is_set():
-                is_lost, runs_on = True, held.definition.mode == "thread" and held.started is not None
-                self._emit(PermitLost(**event_fields(held, self._config.worker, self._config.now()), runs_on=runs_on))
-                if not runs_on:  # a thread that is delivered again would run beside itself
+                is_lost, still_running = True, held.definition.mode == "thread" and held.started is not None
+                self._emit(
+                    PermitLost(
+                        **event_fields(held, self._config.worker, self._config.now()), still_running=still_running
+                    )
+                )
+                if not still_running:  # a thread that is delivered again would run beside itself
                     self._stop(held)
 
         expiry = self._loop.call_at(since + sure_s, lose)

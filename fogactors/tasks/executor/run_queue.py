@@ -15,8 +15,8 @@ from fogactors.messages import Count
 from fogactors.tasks.context import progress_of
 from fogactors.tasks.executor.budget import Claimant
 from fogactors.tasks.executor.policy import Source, Turn, choose, sources
-from fogactors.tasks.executor.settle import Held
-from fogactors.tasks.requests import TaskWhere
+from fogactors.tasks.executor.settle import HeldTask
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.tiers import Amount, Tiers
 
 
@@ -69,22 +69,22 @@ class RunQueue:
         self._order = sources(tiers, own)
         self._before = {source: self._order[:at] for at, source in enumerate(self._order)}
         self._guarantee_every = guarantee_every
-        self._waiting: dict[Source, deque[Held]] = {}
+        self._waiting: dict[Source, deque[HeldTask]] = {}
         """Only sources of which a task waits."""
-        self._limited: dict[Held, None] = {}
+        self._limited: dict[HeldTask, None] = {}
         """The tasks that wait for a permit, as an ordered set."""
-        self._running: set[Held] = set()
-        self._with_share: set[Held] = set()
+        self._running: set[HeldTask] = set()
+        self._with_share: set[HeldTask] = set()
         self._turn = Turn()
         self._memory = memory
         self._waits_for_memory = False
-        self._resuming: dict[Held, Callable[[], None]] = {}
+        self._resuming: dict[HeldTask, Callable[[], None]] = {}
         self.free: Amount = self._size
         self.expected_s: Callable[[Source], float] = lambda _: 0.0
         self.held_back_s = 0.0
 
     @property
-    def running(self) -> frozenset[Held]:
+    def running(self) -> frozenset[HeldTask]:
         return frozenset(self._running)
 
     @property
@@ -105,7 +105,7 @@ class RunQueue:
         running = len(self._running)
         return Load(self._own, self._size, self.free, running, self.waiting, helping, unrecorded, self.limited, unknown)
 
-    def where(self, task_id: str, worker: str, at: datetime, now: float) -> TaskWhere | None:
+    def where(self, task_id: str, worker: str, at: datetime, now: float) -> HeldTaskStatus | None:
         """Return the state of a task, or `None` if it is not here.
 
         Args:
@@ -118,14 +118,14 @@ class RunQueue:
         held = next((held for held in (*self._running, *waiting, *self._limited) if held.task.id == task_id), None)
         return None if held is None else self._where(held, worker, at, now)
 
-    def longest_running(self, most: int, worker: str, at: datetime, now: float) -> dict[str, TaskWhere]:
+    def longest_running(self, most: int, worker: str, at: datetime, now: float) -> dict[str, HeldTaskStatus]:
         """Return the states of the running tasks by id, the oldest first. `where` describes the other arguments."""
         oldest = sorted(self._running, key=lambda held: held.started or at)[:most]
         return {held.task.id: self._where(held, worker, at, now) for held in oldest}
 
-    def _where(self, held: Held, worker: str, at: datetime, now: float) -> TaskWhere:
+    def _where(self, held: HeldTask, worker: str, at: datetime, now: float) -> HeldTaskStatus:
         progress, note = (None, "its limit is reached") if held in self._limited else progress_of(held.task.id)
-        return TaskWhere(
+        return HeldTaskStatus(
             state="running" if held in self._running else "waiting",
             name=held.task.name,
             attempt=held.task.attempt,
@@ -136,20 +136,20 @@ class RunQueue:
             note=note,
         )
 
-    def put(self, held: Held) -> None:
+    def put(self, held: HeldTask) -> None:
         """Append a task to the queue of its source."""
         queue = self._waiting.get(held.source)
         if queue is None:
             queue = self._waiting[held.source] = deque()
         queue.append(held)
 
-    def pull(self, which: Callable[[Held], bool] = lambda _: True) -> list[Held]:
+    def pull(self, which: Callable[[HeldTask], bool] = lambda _: True) -> list[HeldTask]:
         """Remove and return the waiting tasks that `which` selects."""
         pulled = [held for held in self._limited if which(held)]
         for held in pulled:
             self._end_wait(held)
         for source, queue in list(self._waiting.items()):
-            kept: deque[Held] = deque()
+            kept: deque[HeldTask] = deque()
             for held in queue:
                 (pulled if which(held) else kept).append(held)
             self._waiting[source] = kept
@@ -158,32 +158,32 @@ class RunQueue:
             self._stop_waiting_for_memory()
         return pulled
 
-    def pull_beyond(self, most: int) -> list[Held]:
+    def pull_beyond(self, most: int) -> list[HeldTask]:
         """Remove and return the tasks that wait behind the first `most` of their source."""
         behind = {held for queue in self._waiting.values() for held in islice(queue, most, None)}
         return self.pull(behind.__contains__) if behind else []
 
     # -- tasks that wait for a permit
 
-    def set_aside(self, held: Held) -> None:
+    def set_aside(self, held: HeldTask) -> None:
         """Keep a task that got no permit out of the way of others, until `wake` or `pull`."""
         self._running.discard(held)
         self._limited[held] = None
         held.subscription.limited += 1
 
-    def wake(self, held: Held) -> None:
+    def wake(self, held: HeldTask) -> None:
         """Make a task the next of its source, if it was set aside."""
         if held in self._limited:
             self._end_wait(held)
             self._waiting.setdefault(held.source, deque()).appendleft(held)
 
-    def _end_wait(self, held: Held) -> None:
+    def _end_wait(self, held: HeldTask) -> None:
         del self._limited[held]
         held.subscription.limited -= 1
 
     # -- shares of the tier
 
-    def start(self) -> Held | None:
+    def start(self) -> HeldTask | None:
         """Return the task that runs next, if one fits. It has its share until `release`."""
         self.held_back_s = 0.0
         if not self._waiting:
@@ -214,11 +214,11 @@ class RunQueue:
                 self.held_back_s = max(self.held_back_s, self.expected_s(each))
         return self.held_back_s > 0
 
-    def ended(self, held: Held) -> None:
+    def ended(self, held: HeldTask) -> None:
         """Remove a task from the running ones. It keeps its share until `release`, as an abandoned thread must."""
         self._running.discard(held)
 
-    def release(self, held: Held) -> None:
+    def release(self, held: HeldTask) -> None:
         """Free the share of a task, and forget that it asked for one. Idempotent."""
         if (ready := self._resuming.pop(held, None)) is not None:
             ready()
@@ -229,7 +229,7 @@ class RunQueue:
             # An empty tier has its exact size: sums of fractions drift, and the drift would stay.
             self.free = self.free + held.amount if self._with_share else self._size
 
-    def resume(self, held: Held, ready: Callable[[], None]) -> None:
+    def resume(self, held: HeldTask, ready: Callable[[], None]) -> None:
         """Ask for the share of a suspended task. `ready` is called when it has it, or is released again."""
         self._resuming[held] = ready
 
@@ -248,7 +248,7 @@ class RunQueue:
             ready()
         return True
 
-    def _take_share(self, held: Held) -> bool:
+    def _take_share(self, held: HeldTask) -> bool:
         """Take the share of a task. Return `False` if the node has no memory for it now."""
         if self._memory is not None and not self._memory.take(held.amount.memory_mb):
             self._waits_for_memory = True
@@ -274,9 +274,9 @@ class RunQueue:
         """When the oldest waiting task of a smaller tier arrived, on the event loop's clock."""
         return min((held.woken or held.since for held in self._heads(own=False)), default=None)
 
-    def is_helped(self, held: Held) -> bool:
+    def is_helped(self, held: HeldTask) -> bool:
         """Return whether a task belongs to a smaller tier."""
         return held.source.tier != self._own
 
-    def _heads(self, *, own: bool) -> Iterable[Held]:
+    def _heads(self, *, own: bool) -> Iterable[HeldTask]:
         return (queue[0] for source, queue in self._waiting.items() if (source.tier == self._own) == own)

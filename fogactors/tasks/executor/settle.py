@@ -25,29 +25,37 @@ from msgspec import Struct
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, WorkerLost
-from fogactors.messages import DeadLetter, ErrorInfo, Task, TaskResult, TaskState
+from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
 from fogactors.store.breaker import GuardedStore
 from fogactors.store.types import UNCOUNTED, AttemptStart, Recorded
-from fogactors.tasks.deadletter import DIED, of_task, publish_letter, result_of, unhandled
+from fogactors.tasks.deadletter import DIED, of_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
     TaskDeadLettered,
-    TaskEnded,
-    TaskHandedBack,
+    TaskFinished,
+    TaskRequeued,
     TaskRetried,
     WorkerCrashed,
 )
-from fogactors.tasks.executor.attempt import Cancelled, Crashed, GaveUp, Mismatch, NotRun, Succeeded, TryAgain
+from fogactors.tasks.executor.attempt import (
+    Cancelled,
+    Crashed,
+    FailedPermanently,
+    Mismatch,
+    NotRun,
+    RetryLater,
+    Succeeded,
+)
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.policy import Source
 from fogactors.tasks.history import HistoryWriter, State
-from fogactors.tasks.retry import MAX_DELAY_S, step_for, told_traceback
+from fogactors.tasks.retry import MAX_DELAY_S, retry_traceback, step_for
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.codec import amend, encode
 from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETRY_STEPS_S, due_queue, retry_exchange
 
 if TYPE_CHECKING:
-    from fogactors.tasks.executor.intake import Subscription
+    from fogactors.tasks.executor.intake import QueueSubscription
     from fogactors.tasks.task import TaskDef
 
 
@@ -66,7 +74,7 @@ STEP_ARGS_BYTES: Final = 128 * 1024
 T = TypeVar("T")
 
 
-class Held(Struct, eq=False):
+class HeldTask(Struct, eq=False):
     """A task that an executor holds: delivered, and not settled yet.
 
     Attributes:
@@ -89,10 +97,10 @@ class Held(Struct, eq=False):
         starts: the number that `Store.begin` returned; `None` for a fresh delivery, or if the store did not answer.
     """
 
-    task: Task
+    task: TaskMessage
     definition: TaskDef[..., Any]
     delivery: Delivery
-    subscription: Subscription
+    subscription: QueueSubscription
     source: Source
     amount: Amount
     since: float
@@ -101,7 +109,7 @@ class Held(Struct, eq=False):
     ended: datetime | None = None
     is_abandoned: bool = False
     job: Job | None = None
-    stopped: Cancelled | Crashed | GaveUp | NotRun | Mismatch | None = None
+    stopped: Cancelled | Crashed | FailedPermanently | NotRun | Mismatch | None = None
     mismatch: str = ""
     looked_up: bool = False
     is_suspended: bool = False
@@ -128,12 +136,12 @@ class Held(Struct, eq=False):
         return self.task.crashes + uncounted + self.starts - 1
 
 
-def is_delayed(task: Task) -> bool:
+def is_delayed(task: TaskMessage) -> bool:
     """Return whether a task has a start time, so that it may have arrived early."""
     return task.not_before is not None or bool(task.wait_s)
 
 
-def failed_deliveries(task: Task, delivery: Delivery) -> int:
+def failed_deliveries(task: TaskMessage, delivery: Delivery) -> int:
     """Return the crashes known when a task was published, plus the failed deliveries that the broker counts since.
 
     The broker also counts deliveries that ended with a lost connection. RabbitMQ 4.0 counts every delivery that was not
@@ -179,7 +187,7 @@ class Settler:
         self._retry_routing_key = retry_routing_key
         self._feed = feed
         self._history = history
-        self._begun: dict[Held, AttemptStart] = {}
+        self._begun: dict[HeldTask, AttemptStart] = {}
         """The starts in the store of the tasks that this executor holds."""
 
     async def retry_until_published(self, delivery: Delivery, step: Callable[[], Awaitable[T]]) -> T | None:
@@ -222,30 +230,32 @@ class Settler:
         """Leave the start of a delivery in the store, where it counts as a crash."""
         self._begun = {held: its for held, its in self._begun.items() if held.delivery is not delivery}
 
-    async def settle(self, held: Held, outcome: Succeeded | Cancelled | TryAgain | GaveUp | Crashed | NotRun) -> None:
+    async def settle(
+        self, held: HeldTask, outcome: Succeeded | Cancelled | RetryLater | FailedPermanently | Crashed | NotRun
+    ) -> None:
         """Take the steps that follow an outcome. Raises `BusError`: then nothing is settled."""
         match outcome:
             case Succeeded():
                 await self.succeeded(held, outcome)
             case Cancelled():
                 await self.cancelled(held)
-            case TryAgain():
+            case RetryLater():
                 await self.try_again(held, outcome)
-            case GaveUp():
+            case FailedPermanently():
                 await self.gave_up(held, outcome)
             case Crashed():
                 await self.crashed(held, outcome)
             case NotRun(why):
                 await self.hand_back(held, why)
 
-    async def succeeded(self, held: Held, outcome: Succeeded) -> None:
+    async def succeeded(self, held: HeldTask, outcome: Succeeded) -> None:
         """Store the result of a task. Raises `BusError`."""
         # The same as in `succeeded_all`: the store may have taken it then, and only its answer was late.
         held.result = held.result or self._result(held, "succeeded", outcome)
         await self._record(held, held.result)
         await self._ack(held)
 
-    async def succeeded_all(self, ended: Sequence[tuple[Held, Succeeded]]) -> None:
+    async def succeeded_all(self, ended: Sequence[tuple[HeldTask, Succeeded]]) -> None:
         """Store the results of several tasks in one request, and acknowledge them.
 
         Of those that are not settled then the store has a result already, or did not take this one: they are to be
@@ -262,7 +272,7 @@ class Settler:
                 await held.delivery.ack()
                 held.is_settled = True
 
-    async def cancelled(self, held: Held) -> None:
+    async def cancelled(self, held: HeldTask) -> None:
         """End a task as cancelled, unless it has another result. Raises `BusError`."""
         result = self._result(held, "cancelled")
         if await self._write(result) == "duplicate":
@@ -273,7 +283,7 @@ class Settler:
         self._announce_end(held, result)
         return await self._ack(held)
 
-    async def try_again(self, held: Held, outcome: TryAgain) -> None:
+    async def try_again(self, held: HeldTask, outcome: RetryLater) -> None:
         """Publish the next attempt of a task into a delay queue. Raises `BusError`."""
         due = self._now() + timedelta(seconds=outcome.delay_s)
         changes = {
@@ -285,13 +295,13 @@ class Settler:
             "wait_s": outcome.delay_s,
         }
         await self._republish(held, changes, outcome.delay_s)
-        trace = told_traceback(outcome.error, held.task.attempt)
+        trace = retry_traceback(outcome.error, held.task.attempt)
         fields = self._event_fields(held)
         self._emit(TaskRetried(**fields, error=brief(outcome.error), delay_s=outcome.delay_s, traceback=trace))
         self._note(held, "retrying", outcome.error)
         await self._ack(held)
 
-    async def gave_up(self, held: Held, outcome: GaveUp) -> None:
+    async def gave_up(self, held: HeldTask, outcome: FailedPermanently) -> None:
         """Publish a dead letter of a task, and store its failure. Raises `BusError`."""
         letter = of_task(
             held.task, held.delivery, outcome.reason, outcome.error, attempts=_attempts(held), at=self._now()
@@ -306,7 +316,7 @@ class Settler:
             await self._record(held, result)
         await self._ack(held)
 
-    async def refuse(self, delivery: Delivery, letter: DeadLetter, task: Task | None) -> None:
+    async def refuse(self, delivery: Delivery, letter: DeadLetter, task: TaskMessage | None) -> None:
         """Dead-letter a message that cannot be run. Raises `BusError`."""
         await self._dead_letter(letter)
         result = result_of(letter)
@@ -316,22 +326,22 @@ class Settler:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
 
-    async def crashed(self, held: Held, outcome: Crashed) -> None:
+    async def crashed(self, held: HeldTask, outcome: Crashed) -> None:
         """Requeue a task whose worker process crashed."""
         self._emit(WorkerCrashed(**self._event_fields(held), error=outcome.error))
         self._note(held, "crashed", ErrorInfo(type="WorkerCrashed", message=outcome.error))
         self._begun.pop(held, None)  # the start stays in the store, where it counts as a crash
         await held.delivery.requeue()
 
-    async def hand_back(self, held: Held, why: str) -> None:
+    async def hand_back(self, held: HeldTask, why: str) -> None:
         """Hand a task back to the broker, without counting an attempt. Raises `BusError`."""
         await self._put_back(held, float(RETRY_STEPS_S[0]))
-        self._emit(TaskHandedBack(**self._event_fields(held), why=why))
+        self._emit(TaskRequeued(**self._event_fields(held), why=why))
         if held.started is not None:
             self._note(held, "handed_back", ErrorInfo(type="HandedBack", message=why))
         await self._ack(held)
 
-    async def delay(self, held: Held, rest_s: float) -> None:
+    async def delay(self, held: HeldTask, rest_s: float) -> None:
         """Put a task that arrived early back into a delay queue. Raises `BusError`."""
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
         if held.task.not_before is None and self.store.clock.is_shared:  # a full queue then delays it no further
@@ -339,17 +349,17 @@ class Settler:
         await self._put_back(held, rest_s, **due)
         await self._ack(held)
 
-    async def postpone(self, held: Held, wait_s: float) -> None:
+    async def postpone(self, held: HeldTask, wait_s: float) -> None:
         """Put a task that waits for a permit into a delay queue of at most `wait_s` seconds. Raises `BusError`."""
         await self._put_back(held, wait_s, unknown_s=0)
         await self._ack(held)
 
-    async def offer_to_others(self, held: Held, wait_s: float) -> None:
+    async def offer_to_others(self, held: HeldTask, wait_s: float) -> None:
         """Republish a task with an unknown name or signature, for an executor that knows it. Raises `BusError`."""
         await self._put_back(held, wait_s, unknown_s=held.task.unknown_s + wait_s)
         await self._ack(held)
 
-    async def settle_if_over(self, held: Held) -> bool:
+    async def settle_if_over(self, held: HeldTask) -> bool:
         """Settle a task that must not run again, and return whether that was so. Raises `BusError`.
 
         It must not run if it has a result, if another delivery of it has come as far or further, or if it has crashed
@@ -368,32 +378,32 @@ class Settler:
         if held.starts == 0:
             await self.duplicate(held)
         elif held.crashes > CRASHES_ALLOWED:
-            await self.gave_up(held, GaveUp("worker_lost", error_info(WorkerLost(DIED))))
+            await self.gave_up(held, FailedPermanently("worker_lost", error_info(WorkerLost(DIED))))
         else:
             return False
         return True
 
-    def has_start(self, held: Held) -> bool:
+    def has_start(self, held: HeldTask) -> bool:
         """Return whether a crash of this process would count for a task that was looked up."""
         return held in self._begun
 
-    async def release_starts(self, helds: Iterable[Held] | None = None) -> None:
+    async def release_starts(self, helds: Iterable[HeldTask] | None = None) -> None:
         """Release the starts of unsettled tasks, by default of all, so that they do not count as crashes."""
         async with anyio.create_task_group() as group:
             for held in list(self._begun if helds is None else helds):
                 if (start := self._begun.get(held)) is not None:
                     group.start_soon(self._release_start, held, start)
 
-    async def _release_start(self, held: Held, start: AttemptStart) -> None:
+    async def _release_start(self, held: HeldTask, start: AttemptStart) -> None:
         await self.store.release_start(start)
         self._begun.pop(held, None)  # only now, so that a cancelled release is tried again
 
-    async def duplicate(self, held: Held) -> None:
+    async def duplicate(self, held: HeldTask) -> None:
         """Acknowledge a delivery of a task that has already ended."""
         self._emit(DuplicateResult(**self._event_fields(held)))
         await self._ack(held)
 
-    def note_running(self, helds: Iterable[Held]) -> None:
+    def note_running(self, helds: Iterable[HeldTask]) -> None:
         """Write to the history that these tasks run, once for each. Short tasks have only the record of their end."""
         for held in helds:
             if held.started is not None and held.ended is None and not held.is_noted:
@@ -402,16 +412,16 @@ class Settler:
 
     # -- the steps
 
-    def _note(self, held: Held, state: State, error: ErrorInfo | None = None) -> None:
+    def _note(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
         if self._history is not None:
             at = held.ended or self._now()
             self._history.add(held.task, held.subscription.queue, state, at, held.started, error=error)
 
-    async def _ack(self, held: Held) -> None:
+    async def _ack(self, held: HeldTask) -> None:
         self._begun.pop(held, None)
         await held.delivery.ack()
 
-    async def _record(self, held: Held, result: TaskResult) -> None:
+    async def _record(self, held: HeldTask, result: TaskResult) -> None:
         if await self._write(result) == "duplicate":
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:
@@ -424,15 +434,15 @@ class Settler:
             self.store.unrecorded += 1
         return recorded or "recorded"
 
-    def _announce_end(self, held: Held, result: TaskResult) -> None:
+    def _announce_end(self, held: HeldTask, result: TaskResult) -> None:
         task = held.task
         self._emit(
-            TaskEnded(
+            TaskFinished(
                 at=result.finished,
                 worker=self._worker,
                 task_id=task.id,
                 name=task.name,
-                lane_tier=held.source.tier,
+                queue_tier=held.source.tier,
                 priority=held.source.priority,
                 attempt=task.attempt,
                 traceparent=task.traceparent,
@@ -448,7 +458,7 @@ class Settler:
 
     async def _dead_letter(self, letter: DeadLetter) -> None:
         letter.worker = self._worker
-        await publish_letter(self._bus, DLX, letter, timeout=self._publish_timeout_s)
+        await publish_dead_letter(self._bus, DLX, letter, timeout=self._publish_timeout_s)
         self._emit(
             TaskDeadLettered(
                 at=letter.last,
@@ -463,13 +473,13 @@ class Settler:
             )
         )
 
-    async def _put_back(self, held: Held, delay_s: float, **changes: Any) -> None:
+    async def _put_back(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
         # The broker and the store count anew after a publish. Without the known crashes in the message, a task that
         # crashes its workers could be handed back for ever.
         known = held.crashes if held.starts else held.task.crashes
         await self._republish(held, {"hops": held.task.hops + 1, "crashes": known, **changes}, delay_s)
 
-    async def _republish(self, held: Held, changes: dict[str, Any], wait_s: float) -> None:
+    async def _republish(self, held: HeldTask, changes: dict[str, Any], wait_s: float) -> None:
         delivery = held.delivery
         step = step_for(wait_s, RETRY_STEPS_S)
         # By default it may start as soon as it leaves the delay queue.
@@ -487,7 +497,7 @@ class Settler:
 
     # -- data of results and events
 
-    def _result(self, held: Held, state: TaskState, done: Succeeded | None = None) -> TaskResult:
+    def _result(self, held: HeldTask, state: TaskState, done: Succeeded | None = None) -> TaskResult:
         task = held.task
         return TaskResult(
             task_id=task.id,
@@ -505,25 +515,25 @@ class Settler:
             traceparent=task.traceparent,
         )
 
-    def _event_fields(self, held: Held) -> dict[str, Any]:
+    def _event_fields(self, held: HeldTask) -> dict[str, Any]:
         return event_fields(held, self._worker, self._now())
 
 
-def event_fields(held: Held, worker: str, at: datetime) -> dict[str, Any]:
+def event_fields(held: HeldTask, worker: str, at: datetime) -> dict[str, Any]:
     """Return the fields that every `TaskEvent` has."""
     return {
         "at": at,
         "worker": worker,
         "task_id": held.task.id,
         "name": held.task.name,
-        "lane_tier": held.source.tier,
+        "queue_tier": held.source.tier,
         "priority": held.source.priority,
         "attempt": held.task.attempt,
         "traceparent": held.task.traceparent,
     }
 
 
-def _attempts(held: Held) -> int:
+def _attempts(held: HeldTask) -> int:
     """Return how often a task has run: the attempts in its message, this one included, and the crashed ones."""
     if held.started and not held.looked_up:  # a fresh delivery
         return held.task.attempt

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus
 from fogactors.errors import BusError
 from fogactors.tasks.events import ConsumerStalled
-from fogactors.tasks.executor.intake import Intake, Subscription
+from fogactors.tasks.executor.intake import Intake, QueueSubscription
 
 CHECKS: Final = 5
 """Checks during `watchdog_s`. A stall is noticed after `watchdog_s` and two more checks, at the latest."""
@@ -65,7 +65,7 @@ class Watchdog:
         limit_s: float,
         *,
         clock: Callable[[], float],
-        replace: Callable[[Subscription], None],
+        replace: Callable[[QueueSubscription], None],
         emit: Callable[[object], None],
         worker: str,
     ) -> None:
@@ -76,7 +76,7 @@ class Watchdog:
         self._replace = replace
         self._emit = emit
         self._worker = worker
-        self._seen: dict[Subscription, Quiet] = {}
+        self._seen: dict[QueueSubscription, Quiet] = {}
 
     async def run(self) -> None:
         """Check all subscriptions until cancelled."""
@@ -86,7 +86,7 @@ class Watchdog:
             for subscription in self._intake.active:
                 await self._check(subscription)
 
-    async def _check(self, subscription: Subscription) -> None:
+    async def _check(self, subscription: QueueSubscription) -> None:
         received, now = subscription.received, self._clock()
         has_room = subscription.unsettled < subscription.prefetch
         seen, ask = look(now, received, has_room, self._seen.get(subscription), self._limit_s)

@@ -24,7 +24,7 @@ from msgspec.structs import asdict, replace
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import error_info
 from fogactors.errors import BusError, FogError, MessageTooLarge, WireError
-from fogactors.messages import ErrorInfo, Task, TaskResult
+from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store.flows import START, FlowHead, ReadyStep
 from fogactors.store.types import Store
 from fogactors.tasks.events import FlowDelayed
@@ -42,7 +42,7 @@ PUBLISH_S: Final = 5.0
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
 """The note in the result of a flow that ends with a gather. The list may be larger than a result may be."""
 _ABANDONED: Final = ErrorInfo(
-    type="SubmittedInPart", message="the submitter stopped before the flow was complete; submit it again"
+    type="PartiallySubmitted", message="the submitter stopped before the flow was complete; submit it again"
 )
 
 
@@ -116,7 +116,7 @@ class Advancer:
             failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)
             await self.store.record(failed, ttl_s=self.result_ttl_s)
 
-    async def _publish(self, task: Task) -> None:
+    async def _publish(self, task: TaskMessage) -> None:
         # The exchange is not stored with the step: a submitter could then publish with the reaper's permissions.
         queue = task.origin or ""
         exchange, key = (TASK_QUEUES, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
@@ -148,9 +148,9 @@ class Advancer:
         await flows.close(flow_id, self.result_ttl_s)
 
 
-def as_task(head: FlowHead) -> Task:
+def as_task(head: FlowHead) -> TaskMessage:
     """Return a flow as the history and a trace show it."""
-    return Task(**asdict(head))
+    return TaskMessage(**asdict(head))
 
 
 def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
@@ -167,9 +167,9 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
     )
 
 
-def _task_of(step: ReadyStep, now: datetime) -> Task:
+def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
     """Return the message of a step. Its delay and its deadline count from now; the executor delays an early task."""
-    task = decode(bytes(step.task), Task)
+    task = decode(bytes(step.task), TaskMessage)
     if task.deadline is not None:
         task.deadline += now - task.created
     if task.wait_s:

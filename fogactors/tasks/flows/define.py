@@ -14,7 +14,7 @@ from fogactors.errors import FlowDefinitionError
 from fogactors.store.flows import END, START, Node
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.fit import fits, type_name
-from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows
+from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.flows.results import Outcome, paged_type
 from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
 
@@ -54,7 +54,7 @@ class Flow(Generic[R]):
             raise FlowDefinitionError(f"task {self.first.name} belongs to no service; define it with `@service.task`")
         return await self.first.service.submit(self)
 
-    def restore_handle(self, flow_id: str, service: FollowsFlows) -> FlowHandle[R]:
+    def restore_handle(self, flow_id: str, service: FlowClient) -> FlowHandle[R]:
         """Return the handle of an earlier submission of this flow, for `Context.step`."""
         plan = Plan(self, is_trial=True)
         for _ in plan:  # Iterating determines the result type.

@@ -9,14 +9,14 @@ from msgspec import Raw
 
 from fogactors.messages import TaskResult
 from fogactors.store.flows import START, FlowStore, ResultPage, StepStatus
-from fogactors.tasks.client.handle import FollowsTasks, Handle
+from fogactors.tasks.client.handle import Handle, TaskClient
 from fogactors.tasks.flows.results import read_value
 
 R = TypeVar("R")
 T = TypeVar("T")
 
 
-class FollowsFlows(FollowsTasks, Protocol):
+class FlowClient(TaskClient, Protocol):
     """The methods that the handle of a flow needs of its service."""
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T: ...
@@ -28,15 +28,15 @@ class FlowHandle(Handle[R]):
     `service.flow(id)` makes one in any process.
     """
 
-    _service: FollowsFlows
+    _service: FlowClient
 
-    def __new__(cls, id: str, service: FollowsFlows, *, name: str = "", returns: Any = Any) -> FlowHandle[R]:  # noqa: A002
+    def __new__(cls, id: str, service: FlowClient, *, name: str = "", returns: Any = Any) -> FlowHandle[R]:  # noqa: A002
         self = super().__new__(cls, id, None, service, name=name)
         self._service = service
         self._returns = returns
         return self
 
-    def of(self, submitter: FollowsTasks) -> FlowHandle[R]:
+    def of(self, submitter: TaskClient) -> FlowHandle[R]:
         """Return this handle: a flow is only followed by its service."""
         return self
 

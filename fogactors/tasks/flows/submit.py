@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from fogactors.calls import error_info
 from fogactors.errors import MessageTooLarge, StoreError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
-from fogactors.tasks.flows.handle import FlowHandle, FollowsFlows
+from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.wire.codec import encode
@@ -42,7 +42,11 @@ class Submission(Generic[R]):
     """
 
     def __init__(
-        self, flow: Flow[R], unique: str, draft: Callable[[TaskDef[..., Any], Raw, str], Task], advancer: Advancer
+        self,
+        flow: Flow[R],
+        unique: str,
+        draft: Callable[[TaskDef[..., Any], Raw, str], TaskMessage],
+        advancer: Advancer,
     ) -> None:
         id_ = unique + FLOW
         head = FlowHead(
@@ -104,7 +108,7 @@ class Submission(Generic[R]):
                 failure = failure_of(self._head, error_info(error), advancer.now())
                 await advancer.store.record(failure, ttl_s=advancer.result_ttl_s)
 
-    def handle(self, service: FollowsFlows) -> FlowHandle[R]:
+    def handle(self, service: FlowClient) -> FlowHandle[R]:
         """Return the handle of the submitted flow."""
         return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
 

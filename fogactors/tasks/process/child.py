@@ -20,16 +20,16 @@ from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.tasks.logs import show_logs
 from fogactors.tasks.process.frames import (
     HEADER,
-    Answer,
+    ChildReady,
     Command,
     Done,
     Failed,
-    Load,
+    ImportModule,
+    Initialize,
     Mismatched,
     Outcome,
-    Ready,
-    Run,
-    Setup,
+    Reply,
+    RunTask,
     Skipped,
     decode_command,
     encode,
@@ -143,13 +143,13 @@ def _send(fd: int, frame: bytes) -> None:
 # -- the tasks --------------------------------------------------------------------------------------------------------
 
 
-def _answer(command: Command) -> Answer:
+def _answer(command: Command) -> Reply:
     match command:
-        case Run():
+        case RunTask():
             return _run(command)
-        case Load():
+        case ImportModule():
             return _load(command.module)
-        case Setup():
+        case Initialize():
             sys.path[:] = command.path
             # It was only needed to import this module. Programs that a task starts get the original value.
             os.environ.pop("PYTHONPATH", None)
@@ -157,18 +157,18 @@ def _answer(command: Command) -> Answer:
                 os.environ["PYTHONPATH"] = command.pythonpath
             if command.log is not None:
                 show_logs(command.log)
-            return Ready()
+            return ChildReady()
 
 
-def _load(module: str) -> Ready | Failed:
+def _load(module: str) -> ChildReady | Failed:
     try:
         import_module(module)
     except BaseException as error:
         return _failed(error, RetryPolicy())
-    return Ready()
+    return ChildReady()
 
 
-def _run(job: Run) -> Outcome:
+def _run(job: RunTask) -> Outcome:
     policy = RetryPolicy()
     try:
         definition = _find(job.module, job.name)

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.messages import ErrorInfo
-from fogactors.tasks.context import About
+from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import LogStyle
 
 HEADER: Final = struct.Struct("!I")
@@ -27,7 +27,7 @@ def is_worker_process() -> bool:
     return spec is not None and spec.name == "fogactors.tasks.process.child"
 
 
-class Setup(Struct, frozen=True, array_like=True, tag="setup"):
+class Initialize(Struct, frozen=True, array_like=True, tag="setup"):
     """The first command to a child.
 
     Attributes:
@@ -41,24 +41,27 @@ class Setup(Struct, frozen=True, array_like=True, tag="setup"):
     log: LogStyle | None = None
 
 
-class Load(Struct, frozen=True, array_like=True, tag="load"):
-    """The command to import a module. It is separate from `Run`, so that a slow import does not use up a time limit."""
+class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
+    """The command to import a module.
+
+    It is separate from `RunTask`, so that a slow import does not use up a time limit.
+    """
 
     module: str
 
 
-class Run(Struct, frozen=True, array_like=True, tag="run"):
+class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     """The command to run a task. `args`: JSON, as in `Task.args`. `traceparent`: that of the attempt."""
 
     module: str
     name: str
     args: bytes
-    about: About = About()
+    about: AttemptInfo = AttemptInfo()
     traceparent: str | None = None
 
 
-class Ready(Struct, frozen=True, array_like=True, tag="ready"):
-    """The answer to a successful `Setup` or `Load`."""
+class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
+    """The answer to a successful `Initialize` or `ImportModule`."""
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
@@ -94,16 +97,16 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
     retry_after_s: float | None = None
 
 
-Command = Setup | Load | Run
+Command = Initialize | ImportModule | RunTask
 Outcome = Done | Skipped | Mismatched | Failed
-Answer = Ready | Outcome
+Reply = ChildReady | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
 decode_command: Final = msgspec.msgpack.Decoder(Command).decode
-decode_answer: Final = msgspec.msgpack.Decoder(Answer).decode
+decode_reply: Final = msgspec.msgpack.Decoder(Reply).decode
 
 
-def encode(frame: Command | Answer) -> bytes:
+def encode(frame: Command | Reply) -> bytes:
     """Return a frame with its length. Raises `ValueError` if it is larger than `MAX_FRAME`."""
     buffer = bytearray(HEADER.size)
     _encoder.encode_into(frame, buffer, HEADER.size)

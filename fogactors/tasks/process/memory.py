@@ -37,7 +37,7 @@ _LISTS_CHILDREN: Final = Path(f"/proc/self/task/{os.getpid()}/children").exists(
 _MIB: Final = 1024 * 1024
 
 
-class Family:
+class ProcessTree:
     """A process and its descendants, except daemons, which have left the process tree. Sizes are in MiB."""
 
     def __init__(self, pid: int) -> None:
@@ -82,7 +82,7 @@ class Family:
 class MemoryWatch:
     """The memory limit of one job of the task `name`, in MiB for the whole family."""
 
-    def __init__(self, family: Family, name: str, limit_mb: float) -> None:
+    def __init__(self, family: ProcessTree, name: str, limit_mb: float) -> None:
         self._family = family
         self._name = name
         self._limit_mb = limit_mb

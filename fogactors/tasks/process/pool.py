@@ -20,22 +20,22 @@ from anyio import BrokenResourceError, CancelScope, ClosedResourceError, Incompl
 from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
-from fogactors.tasks.context import About
+from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import log_style
 from fogactors.tasks.process.frames import (
     HEADER,
-    Answer,
     Command,
     Failed,
-    Load,
+    ImportModule,
+    Initialize,
     Outcome,
-    Run,
-    Setup,
-    decode_answer,
+    Reply,
+    RunTask,
+    decode_reply,
     encode,
     is_worker_process,
 )
-from fogactors.tasks.process.memory import Family, MemoryWatch
+from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.tracing import traceparent
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class _Child:
 
     def __init__(self, process: Process) -> None:
         self.process = process
-        self.family = Family(process.pid)
+        self.family = ProcessTree(process.pid)
         self.loaded: set[str] = set()
         self.jobs = 0
         self.fresh_mb = 0.0
@@ -65,14 +65,14 @@ class _Child:
         self._stdin = cast("ByteSendStream", process.stdin)
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
-    async def ask(self, command: Command, watch: MemoryWatch | None = None) -> Answer:
+    async def ask(self, command: Command, watch: MemoryWatch | None = None) -> Reply:
         """Send a command and return the answer. Raises `ChildCrashed`, and `MemoryLimitExceeded` with a watch."""
         frame = encode(command)
         try:
             await self._stdin.send(frame)
             header = await self._header(watch)
             (size,) = cast("tuple[int]", HEADER.unpack(header))
-            return decode_answer(await self._stdout.receive_exactly(size))
+            return decode_reply(await self._stdout.receive_exactly(size))
         except (BrokenResourceError, ClosedResourceError, IncompleteRead, OSError) as error:
             # The pipe closes before the process has an exit code for the error message.
             with anyio.move_on_after(_GRACE_S, shield=True):
@@ -179,7 +179,7 @@ class ProcessPool:
         *,
         timeout: float | None,
         memory_mb: float | None = None,
-        about: About = About(),
+        about: AttemptInfo = AttemptInfo(),
     ) -> Outcome:
         """Run a task in a process, after a wait for a free one if needed.
 
@@ -203,7 +203,7 @@ class ProcessPool:
         async with self._slots:
             child = await self._lease(memory_mb)
             try:
-                outcome = await self._job(child, Run(module, name, args, about, traceparent()), timeout, memory_mb)
+                outcome = await self._job(child, RunTask(module, name, args, about, traceparent()), timeout, memory_mb)
             except BaseException:
                 await self._destroy(child)
                 raise
@@ -255,7 +255,7 @@ class ProcessPool:
         self._children.add(child)
         try:
             with anyio.fail_after(self._start_s):
-                await child.ask(Setup(path, pythonpath, log_style()))
+                await child.ask(Initialize(path, pythonpath, log_style()))
             child.fresh_mb = child.measure()
             if self._closed:
                 raise TaskError("the process pool is closed")
@@ -270,11 +270,11 @@ class ProcessPool:
             raise
         return child
 
-    async def _job(self, child: _Child, job: Run, timeout: float | None, memory_mb: float | None) -> Outcome:
+    async def _job(self, child: _Child, job: RunTask, timeout: float | None, memory_mb: float | None) -> Outcome:
         if job.module not in child.loaded:
             before_mb = child.measure()
             with anyio.move_on_after(self._start_s) as loading:
-                answer = await child.ask(Load(job.module), _watch(child, job, memory_mb))
+                answer = await child.ask(ImportModule(job.module), _watch(child, job, memory_mb))
                 if isinstance(answer, Failed):
                     return answer
                 child.loaded.add(job.module)
@@ -302,7 +302,7 @@ class ProcessPool:
             self._children.discard(child)
 
 
-def _watch(child: _Child, job: Run, memory_mb: float | None) -> MemoryWatch | None:
+def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
     return None if memory_mb is None else MemoryWatch(child.family, job.name, memory_mb)
 
 

@@ -25,8 +25,8 @@ from fogactors.messages import TaskResult
 from fogactors.store.schedules import Definition, Schedule, Template
 from fogactors.store.types import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.commands import tell_cancelled
-from fogactors.tasks.events import TaskEnded
+from fogactors.tasks.commands import broadcast_cancel
+from fogactors.tasks.events import TaskFinished
 from fogactors.tasks.schedules import rules
 from fogactors.tasks.schedules.manage import PAGE, ScheduleClient
 from fogactors.tasks.schedules.rules import (
@@ -240,7 +240,7 @@ class Scheduler:
     async def _cancel(self, task_id: str, name: str) -> None:
         result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
         if (await self.store.cancel(result, ttl_s=self.result_ttl_s)).state == "cancelled":
-            await tell_cancelled(self.bus, task_id)
+            await broadcast_cancel(self.bus, task_id)
 
     def _report(self, schedule_id: str, error: FogError | None) -> None:
         """Emit an event when an error begins, and not at each tick while it lasts."""
@@ -266,7 +266,7 @@ class SchedulerActor(Actor[Any]):
             await self._scheduler.declare()
 
     async def run(self) -> None:
-        unsubscribe = self.ctx.system.events.subscribe(self._on_task_ended, lambda kind: kind is TaskEnded)
+        unsubscribe = self.ctx.system.events.subscribe(self._on_task_ended, lambda kind: kind is TaskFinished)
         try:
             async with anyio.create_task_group() as group:
                 group.start_soon(self._keep_ticking)

@@ -5,10 +5,10 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.events import DuplicateResult, TaskEnded
+from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing import eventually
@@ -57,7 +57,7 @@ class Shops:
         await bus.open()
         await (await bus.consume("tasks.normal", got.append, prefetch=1000)).close()
         await bus.close()
-        return [decode(delivery.body, Task) for delivery in got]
+        return [decode(delivery.body, TaskMessage) for delivery in got]
 
 
 async def test_a_second_submit_with_a_key_publishes_nothing():
@@ -140,7 +140,7 @@ async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_reco
         tasks.gate("a").set()
         assert await handle.result(5) == "a"
         await settled(system)
-        [ended], [duplicate] = system.recorder.of(TaskEnded), system.recorder.of(DuplicateResult)
+        [ended], [duplicate] = system.recorder.of(TaskFinished), system.recorder.of(DuplicateResult)
         assert (ended.task_id, duplicate.task_id) == (handle.id, handle.id)
 
 
@@ -206,7 +206,7 @@ async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expir
         async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(again, "a")
-        await system.recorder.wait_for(TaskEnded, state="succeeded", attempt=2)
+        await system.recorder.wait_for(TaskFinished, state="succeeded", attempt=2)
         system.store.expire_now("results")
         assert await (await system.submit(again, "a")).result(5) == "a"
         assert tasks.runs == {"a": 2}
@@ -230,7 +230,7 @@ async def test_a_refused_task_is_published_by_the_next_submit_with_its_id():
         shops.broker.faults.refuse("tasks.normal")
         with pytest.raises(QueueFull) as refused:
             await shop.submit(ORDER_7, "a")
-        unsent = decode(refused.value.unsent.body, Task)
+        unsent = decode(refused.value.unsent.body, TaskMessage)
         assert (await (await shops.shop()).submit(ORDER_7, "a")).id == unsent.id
         assert (await shop.resubmit(refused.value.unsent)).id == unsent.id  # and now it is there
         assert len(await shops.published()) == 1

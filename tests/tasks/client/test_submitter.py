@@ -21,7 +21,7 @@ from fogactors.errors import (
     TaskFailed,
     WorkerLost,
 )
-from fogactors.messages import ErrorInfo, Task, TaskResult
+from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Clock, Keyspace, MemoryStore
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
@@ -53,7 +53,7 @@ class Alone:
         await bus.open()
         await (await bus.consume(queue, got.append, prefetch=1000)).close()
         await bus.close()
-        return [decode(delivery.body, Task) for delivery in got]
+        return [decode(delivery.body, TaskMessage) for delivery in got]
 
 
 class alone:  # noqa: N801
@@ -127,7 +127,7 @@ async def test_a_start_in_more_than_a_year_is_refused():
 
 async def test_a_resubmitted_task_waits_for_the_rest_of_its_delay():
     async with alone() as it:
-        task = Task(id="a", name="t", created=datetime.now(UTC), wait_s=100)
+        task = TaskMessage(id="a", name="t", created=datetime.now(UTC), wait_s=100)
         task.not_before = task.created + timedelta(seconds=10)  # it was tried for a minute and a half
         await it.submitter.resubmit(Message(encode(task)))
         [again] = await it.queued("retry.4")
@@ -170,13 +170,13 @@ async def test_an_unsent_task_can_be_submitted_again_with_its_id():
         it.broker.faults.refuse("tasks.normal")
         with pytest.raises(QueueFull) as refused:
             await it.submitter.submit(tasks.note, "x")
-        assert decode(refused.value.unsent.body, Task).id.startswith(it.submitter.id)
+        assert decode(refused.value.unsent.body, TaskMessage).id.startswith(it.submitter.id)
         it.broker.faults.down()
         began = anyio.current_time()
         with pytest.raises(BusUnavailable) as away:
             await it.submitter.submit(tasks.note, "x")
         assert anyio.current_time() - began < 3
-        assert decode(away.value.unsent.body, Task).name == tasks.note.name
+        assert decode(away.value.unsent.body, TaskMessage).name == tasks.note.name
 
 
 # -- waiting

@@ -7,12 +7,12 @@ import pytest
 
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import MemoryStore
-from fogactors.tasks.events import DuplicateResult, TaskEnded
+from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations
-from fogactors.tasks.requests import Cancel, Pause, Resume, Where
+from fogactors.tasks.requests import Cancel, GetStatus, Pause, Resume
 from fogactors.testing.kit import eventually
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks as tasks
@@ -43,7 +43,7 @@ class Recorded:
 
 
 def of(task_id, generation):
-    return Task(id=task_id, name="t", generation=generation, created=datetime.now(UTC))
+    return TaskMessage(id=task_id, name="t", generation=generation, created=datetime.now(UTC))
 
 
 async def paused(system, *submits):
@@ -58,7 +58,7 @@ async def test_a_new_executor_loads_earlier_cancellations():
         system.kill("tier-executor-light")
         await system.recorder.wait_for(ActorStarted, path=EXECUTOR, incarnation=2)
         await system.executor().ask(Resume())
-        ended = await system.recorder.wait_for(TaskEnded, task_id=pending.id)
+        ended = await system.recorder.wait_for(TaskFinished, task_id=pending.id)
         assert (ended.state, tasks.runs["pending"]) == ("cancelled", 0)
         assert not system.recorder.of(DuplicateResult)
         await nothing_in_hand(system)
@@ -82,7 +82,7 @@ async def test_a_replay_of_a_cancelled_task_runs():
         await system.executor().ask(Cancel("foreign-1"))
         await publish(system, message(tasks.note, b'{"name": "again"}', generation=1, hops=1))
         await eventually(lambda: tasks.runs["again"] == 1, "it runs")
-        await system.recorder.wait_for(TaskEnded, state="succeeded")
+        await system.recorder.wait_for(TaskFinished, state="succeeded")
 
 
 async def test_a_cancelled_run_is_announced_although_its_result_is_stored_already():
@@ -92,11 +92,11 @@ async def test_a_cancelled_run_is_announced_although_its_result_is_stored_alread
         await cancel(system, handle.id)
         where = await system.executor().ask(Cancel(handle.id))
         assert (where.state, where.attempt, where.mode, where.worker) == ("running", 1, "async", "node/light")
-        ended = await system.recorder.wait_for(TaskEnded, task_id=handle.id)
+        ended = await system.recorder.wait_for(TaskFinished, task_id=handle.id)
         assert ended.state == "cancelled"
         assert not system.recorder.of(DuplicateResult)
         assert system.ready("results.failed") == 1  # told to who listens, once
-        assert await system.executor().ask(Where(handle.id)) is None
+        assert await system.executor().ask(GetStatus(handle.id)) is None
 
 
 async def test_a_task_that_succeeds_before_its_cancellation_keeps_its_result():
@@ -112,7 +112,7 @@ async def test_a_redelivered_cancelled_task_ends_as_cancelled_without_a_command(
     async with fog() as system:
         await cancel(system, "foreign-1")
         await publish(system, message(tasks.note, b'{"name": "a"}', hops=1))
-        ended = await system.recorder.wait_for(TaskEnded)
+        ended = await system.recorder.wait_for(TaskFinished)
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
@@ -135,7 +135,7 @@ async def test_a_starting_executor_loads_cancellations_again_once_it_gets_comman
     async with fog(wrap_store=Early) as system:
         await eventually(lambda: len(asked) == 2, "it asks again")
         await publish(system, message(tasks.note, b'{"name": "a"}'))
-        ended = await system.recorder.wait_for(TaskEnded)
+        ended = await system.recorder.wait_for(TaskFinished)
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
@@ -145,7 +145,7 @@ async def test_a_delivery_right_after_the_command_is_cancelled():
         executor = system.executor()
         executor.tell_nowait(Cancel("foreign-1"))
         await publish(system, message(tasks.note, b'{"name": "a"}'))
-        ended = await system.recorder.wait_for(TaskEnded)
+        ended = await system.recorder.wait_for(TaskFinished)
         assert (ended.state, tasks.runs["a"]) == ("cancelled", 0)
 
 
@@ -204,7 +204,7 @@ async def test_tasks_run_without_the_store_and_cancellations_are_loaded_later():
         await eventually(lambda: system.ready("tasks.normal") == 0, "it waits in hand")
         await cancel(system, waiting.id)
         hanging[-1].hangs = False
-        ended = await system.recorder.wait_for(TaskEnded, task_id=waiting.id)
+        ended = await system.recorder.wait_for(TaskFinished, task_id=waiting.id)
         assert (ended.state, tasks.runs["waiting"]) == ("cancelled", 0)
         tasks.gate("all").set()
         assert [await each.result(5) for each in held] == list("abcd")

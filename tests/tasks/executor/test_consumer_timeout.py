@@ -2,7 +2,7 @@
 
 import pytest
 
-from fogactors.tasks.events import TaskHandedBack, TaskRefused, TaskStarted
+from fogactors.tasks.events import TaskRejected, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
@@ -24,12 +24,12 @@ async def test_an_overdue_task_is_handed_back_and_runs_later(monkeypatch):
         await eventually(lambda: sum(tasks.runs.values()) == 4, "no slot is free")
         impatient = await system.submit(tasks.note.options(time_limit=7), "impatient")
         patient = await system.submit(tasks.note, "patient")
-        back = await system.recorder.wait_for(TaskHandedBack, timeout=3)
+        back = await system.recorder.wait_for(TaskRequeued, timeout=3)
         assert (back.task_id, back.attempt) == (impatient.id, 1)
         tasks.gate("all").set()
         assert await patient.result(5) == "patient"
         assert await impatient.result(5) == "impatient"
-        assert {event.task_id for event in system.recorder.of(TaskHandedBack)} == {impatient.id}
+        assert {event.task_id for event in system.recorder.of(TaskRequeued)} == {impatient.id}
         assert [each.attempt for each in system.recorder.of(TaskStarted) if each.task_id == impatient.id] == [1]
         await nothing_in_hand(system)
 
@@ -38,7 +38,7 @@ async def test_an_overdue_task_is_handed_back_and_runs_later(monkeypatch):
 async def test_a_delivery_with_too_long_a_time_limit_is_refused():
     async with fog(consumer_timeout_s=100.0, time_limit_s=30.0) as system:
         await publish(system, message(tasks.note, b'{"name": "a"}', time_limit=40.5))
-        refused = await system.recorder.wait_for(TaskRefused)
+        refused = await system.recorder.wait_for(TaskRejected)
         assert refused.reason == "rejected"
         assert "time_limit of 40.5 s is more than the 40 s" in refused.error
         assert (await system.submitter.handle("foreign-1").outcome(5)).state == "failed"

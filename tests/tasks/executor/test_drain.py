@@ -7,9 +7,9 @@ import pytest
 
 from fogactors.core import ActorExited, StopChild
 from fogactors.errors import ActorDead
-from fogactors.messages import Task
-from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskStarted
-from fogactors.tasks.requests import Cancel, GetLoad, Where
+from fogactors.messages import TaskMessage
+from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
+from fogactors.tasks.requests import Cancel, GetLoad, GetStatus
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
 from tests.tasks import fog_tasks as tasks
@@ -23,7 +23,7 @@ async def back_in_its_queue(system, queue="tasks.normal"):
     await eventually(lambda: not system.ready("retry.1"), "the delay queue is empty")
     deliveries = await system.peek(queue)
     assert {delivery.delivery_count for delivery in deliveries} <= {0}
-    found = {task.id: task for task in (decode(delivery.body, Task) for delivery in deliveries)}
+    found = {task.id: task for task in (decode(delivery.body, TaskMessage) for delivery in deliveries)}
     assert {task.attempt for task in found.values()} <= {1}
     assert len(found) == len(deliveries)
     return found
@@ -35,16 +35,16 @@ async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
         await eventually(lambda: all(tasks.runs[name] for name in "abcd"), "four run")
         async with anyio.create_task_group() as group:
             group.start_soon(system.stop)
-            await system.recorder.wait_for(TaskHandedBack, why="draining")
+            await system.recorder.wait_for(TaskRequeued, why="draining")
             tasks.gate("quick").set()
-            await system.recorder.wait_for(TaskEnded, count=2)
+            await system.recorder.wait_for(TaskFinished, count=2)
             # Neither the room that they left nor the queue is used any more.
         assert [tasks.runs[name] for name in "abcdefgh"] == [1, 1, 1, 1, 0, 0, 0, 0]
         assert [await handle.result(1) for handle in handles[:2]] == ["a", "b"]
         found = await back_in_its_queue(system)
         assert set(found) == {handle.id for handle in handles[2:]}
-        handed_back = {event.task_id: event.why for event in system.recorder.of(TaskHandedBack)}
-        assert handed_back == {
+        requeued = {event.task_id: event.why for event in system.recorder.of(TaskRequeued)}
+        assert requeued == {
             handles[2].id: "it did not finish within the drain",
             handles[3].id: "it did not finish within the drain",
             handles[4].id: "draining",
@@ -60,7 +60,7 @@ async def test_a_stop_right_after_the_deliveries_counts_none_of_them():
         system.executor().stop()  # in the same turn of the loop
         for handle in handles:
             assert (await handle.outcome(5)).attempts == 1  # by its next incarnation; a counted delivery would say 2
-        assert {event.why for event in system.recorder.of(TaskHandedBack)} == {"draining"}
+        assert {event.why for event in system.recorder.of(TaskRequeued)} == {"draining"}
 
 
 async def test_a_drain_abandons_threads_and_ends_processes(tmp_path):
@@ -89,14 +89,14 @@ async def test_a_failure_caused_by_the_drain_counts_no_attempt():
         await eventually(lambda: tasks.runs["a"] == 1, "it runs")
         await system.stop()
         assert set(await back_in_its_queue(system)) == {handle.id}
-        assert not system.recorder.of(TaskEnded)
+        assert not system.recorder.of(TaskFinished)
 
 
 async def test_a_task_being_looked_up_is_handed_back():
     async with fog(wrap_store=lambda store: Hanging(store, "result"), roles=("tier-executor",)) as system:
         system.broker.faults.redeliver("tasks.normal")
         await system.submit(tasks.note, "a")
-        await system.recorder.wait_for(TaskEnded)
+        await system.recorder.wait_for(TaskFinished)
         await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "the second delivery")
         await system.stop()
         assert len(await back_in_its_queue(system)) == 1
@@ -112,7 +112,7 @@ async def test_a_drain_waits_for_tasks_being_settled():
         system.broker.faults.confirm_delay_s = 0
         await nothing_in_hand(system)
         await eventually(lambda: not system.ready("retry.1"), "the delay queue is empty")
-        copies = [decode(delivery.body, Task) for delivery in await system.peek("tasks.normal")]
+        copies = [decode(delivery.body, TaskMessage) for delivery in await system.peek("tasks.normal")]
         assert [task.attempt for task in copies] == [2]
 
 
@@ -133,7 +133,7 @@ async def test_a_refused_hand_back_loses_no_task():
         system.broker.faults.refuse("retry.1")
         await system.stop()
         delivery = (await system.peek("tasks.normal"))[0]
-        assert (decode(delivery.body, Task).id, delivery.delivery_count) == (handle.id, 1)
+        assert (decode(delivery.body, TaskMessage).id, delivery.delivery_count) == (handle.id, 1)
 
 
 async def test_a_draining_executor_answers_and_cancels():
@@ -142,11 +142,11 @@ async def test_a_draining_executor_answers_and_cancels():
         await system.recorder.wait_for(TaskStarted)
         waiting = [await system.submit(tasks.hold, name, "never") for name in "bcdef"]
         stopping.start_soon(system.actors.ref("fogactors/tier-executor-light").ask, StopChild("executor"), 40)
-        await system.recorder.wait_for(TaskHandedBack)
-        assert (await system.executor().ask(Where(handle.id))).state == "running"
+        await system.recorder.wait_for(TaskRequeued)
+        assert (await system.executor().ask(GetStatus(handle.id))).state == "running"
         for each in (handle, *waiting[:3]):
             await system.executor().ask(Cancel(each.id))
-        ended = await system.recorder.wait_for(TaskEnded, task_id=handle.id)
+        ended = await system.recorder.wait_for(TaskFinished, task_id=handle.id)
         assert ended.state == "cancelled"
     assert system.recorder.of(ActorExited, "fogactors/tier-executor-light/executor")[0].exit.kind == "stopped"
 
@@ -171,7 +171,7 @@ async def test_a_lost_connection_ends_the_drain():
         with anyio.fail_after(10):
             async with anyio.create_task_group() as group:
                 group.start_soon(system.stop)
-                await system.recorder.wait_for(TaskHandedBack)
+                await system.recorder.wait_for(TaskRequeued)
                 system.broker.faults.down()
         await nothing_in_hand(system)
 
@@ -183,7 +183,7 @@ async def test_every_request_to_a_draining_executor_is_answered():
         await system.recorder.wait_for(TaskStarted, count=4)
         async with anyio.create_task_group() as group:
             group.start_soon(system.stop)
-            await system.recorder.wait_for(TaskHandedBack)
+            await system.recorder.wait_for(TaskRequeued)
             assert (await system.executor().ask(GetLoad(), timeout=5)).running == 4
             tasks.gate("the end of the drain").set()
         with pytest.raises(ActorDead):

@@ -8,11 +8,11 @@ import msgspec
 import pytest
 
 from fogactors.errors import TaskExpired, TaskFailed, TaskResultError, WorkerLost
-from fogactors.messages import Task
+from fogactors.messages import TaskMessage
 from fogactors.tasks.events import (
     TaskDeadLettered,
-    TaskEnded,
-    TaskRefused,
+    TaskFinished,
+    TaskRejected,
     TaskRetried,
     TaskStarted,
     ThreadAbandoned,
@@ -49,7 +49,7 @@ async def test_a_task_runs_in_the_loop_in_a_thread_and_in_a_process(tmp_path):
 
                 group.start_soon(check)
         await settled(system)
-        assert {event.state for event in system.recorder.of(TaskEnded)} == {"succeeded"}
+        assert {event.state for event in system.recorder.of(TaskFinished)} == {"succeeded"}
         assert system.ready("results.success") == 3
 
 
@@ -85,7 +85,7 @@ async def test_a_failing_task_does_not_affect_others(task, how, kind, text):
         await settled(system)
         assert tasks.runs["neighbour"] == 1
         await system.recorder.wait_for(TaskDeadLettered, task_id=handle.id, reason="failed")
-        assert [event.state for event in system.recorder.of(TaskEnded) if event.task_id == handle.id] == ["failed"]
+        assert [event.state for event in system.recorder.of(TaskFinished) if event.task_id == handle.id] == ["failed"]
 
 
 @pytest.mark.parametrize(
@@ -267,7 +267,7 @@ REFUSED = {
     "another schema": (lambda: b'{"schema": "event/1", "id": "foreign-1"}', "malformed", None),
     "a field is missing": (lambda: b'{"schema": "task/1", "id": "foreign-1"}', "malformed", None),
     "unknown task": (
-        lambda: encode(Task(id="foreign-1", name="no.such", created=datetime.now(UTC))),
+        lambda: encode(TaskMessage(id="foreign-1", name="no.such", created=datetime.now(UTC))),
         "unknown_task",
         "UnknownTask",
     ),
@@ -301,8 +301,13 @@ async def test_an_invalid_task_is_a_dead_letter_at_its_first_delivery(body, reas
 async def test_a_refusal_is_logged_with_the_fields_of_the_task():
     async with fog() as system:
         await publish(system, REFUSED["unknown task"][0](), key="high_priority")
-        event = await system.recorder.wait_for(TaskRefused)
-        assert (event.task_id, event.name, event.lane_tier, event.priority) == ("foreign-1", "no.such", "light", "high")
+        event = await system.recorder.wait_for(TaskRejected)
+        assert (event.task_id, event.name, event.queue_tier, event.priority) == (
+            "foreign-1",
+            "no.such",
+            "light",
+            "high",
+        )
 
 
 @pytest.mark.parametrize("kind", ["runs", "unknown", "dies"])
@@ -313,7 +318,7 @@ async def test_another_client_gets_a_reply_for_every_outcome(kind):
         queue = await system.bus.open_exclusive("", (("replies.topic", "reply.me"),))
         await system.bus.consume(queue, replies.append, prefetch=10)
         body = encode(
-            Task(
+            TaskMessage(
                 id="foreign-1",
                 name=name.name if name else "no.such",
                 args=msgspec.Raw(b'{"a": 1, "b": 2}' if kind == "runs" else b"{}"),

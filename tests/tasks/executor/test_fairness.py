@@ -2,7 +2,7 @@
 
 import pytest
 
-from fogactors.tasks.events import TaskEnded, TaskStarted
+from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.testing.kit import eventually
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.crash_points import run_virtual
@@ -70,7 +70,7 @@ def test_short_tasks_come_in_large_batches_and_long_ones_are_not_hoarded():
 
             for _ in range(1000):
                 await system.submit(tasks.nap, 0.001)
-            await system.recorder.wait_for(TaskEnded, count=1000)
+            await system.recorder.wait_for(TaskFinished, count=1000)
             for n in range(100):
                 await system.submit(tasks.hold, str(n), "never")
             await eventually(lambda: held() > 6 * slots, "many at once")

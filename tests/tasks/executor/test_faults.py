@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from fogactors.core import ActorExited, ActorStarted, Intensity, SupervisorPaused
-from fogactors.tasks.events import QueueUnavailable, TaskEnded, TaskStarted, WorkerCrashed
+from fogactors.tasks.events import QueueUnavailable, TaskFinished, TaskStarted, WorkerCrashed
 from fogactors.tasks.executor.attempt import Attempt
 from fogactors.tasks.executor.settle import Settler
 from fogactors.testing.kit import eventually
@@ -70,7 +70,7 @@ async def test_a_killed_executor_loses_nothing():
         await eventually(lambda: all(tasks.runs[name] == 2 for name in "abcd"), "all run again")
         tasks.gate("all").set()
         assert [await handle.result(5) for handle in handles] == list("abcd")
-        assert len(system.recorder.of(TaskEnded)) == 4
+        assert len(system.recorder.of(TaskFinished)) == 4
 
 
 async def test_a_lost_connection_causes_one_restart_and_loses_no_task():
@@ -81,7 +81,7 @@ async def test_a_lost_connection_causes_one_restart_and_loses_no_task():
         tasks.gate("all").set()
         assert [await handle.result(5) for handle in handles] == list("abcd")
         await system.wait_idle()
-        assert len(system.recorder.of(TaskEnded)) == 4
+        assert len(system.recorder.of(TaskFinished)) == 4
         # The link fails, and what stands on it is stopped with it: it does not fail as well.
         assert [str(event.exit).partition(":")[0] for event in system.recorder.of(ActorExited, LINK)] == ["failed"]
         assert [event.exit.kind for event in system.recorder.of(ActorExited, EXECUTOR)] == ["stopped"]
@@ -96,7 +96,7 @@ async def test_the_executor_waits_for_an_unavailable_broker():
         system.broker.faults.up()
         tasks.gate("all").set()
         assert [await handle.result(10) for handle in handles] == list("abcd")
-        assert len(system.recorder.of(TaskEnded)) == 4
+        assert len(system.recorder.of(TaskFinished)) == 4
 
 
 async def test_a_hand_back_during_a_connection_loss_does_not_delay_the_restart():
@@ -155,7 +155,7 @@ async def test_each_task_ends_once_under_random_faults(seed):
         await system.wait_idle()
         await nothing_in_hand(system)
         assert system.store.sizes()["results"] == 80
-        ended = [event.task_id for event in system.recorder.of(TaskEnded)]
+        ended = [event.task_id for event in system.recorder.of(TaskFinished)]
         assert len(ended) == len(set(ended))
 
 
@@ -169,7 +169,7 @@ async def test_a_lost_confirm_may_run_an_attempt_twice_and_records_it_once():
         await system.wait_idle()
         attempts = [event.attempt for event in system.recorder.of(TaskStarted)]
         assert max(attempts) <= 3
-        assert len(system.recorder.of(TaskEnded)) == 1
+        assert len(system.recorder.of(TaskFinished)) == 1
         await nothing_in_hand(system)
 
 

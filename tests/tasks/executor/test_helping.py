@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from fogactors.errors import BusUnavailable
-from fogactors.tasks.events import TaskEnded, TaskHandedBack, TaskStarted
+from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import TIERS, eventually
@@ -77,7 +77,7 @@ async def test_a_helper_hands_back_tasks_that_it_cannot_start():
         began = anyio.current_time()
         lights = [await system.submit(tasks.note.options(priority=p), p) for p in ("high", "normal", "low")]
         assert (await system.load("heavy")).waiting == 3
-        event = await system.recorder.wait_for(TaskHandedBack, count=3)
+        event = await system.recorder.wait_for(TaskRequeued, count=3)
         assert event.why == "the helper has no room"
         assert 0.15 < anyio.current_time() - began < 3  # help_grace_s is 0.2, a look every 0.05
         await nothing_in_hand_of_lights(system)
@@ -102,8 +102,8 @@ async def test_a_busy_helper_goes_on_while_its_tasks_keep_starting():
         handles = [await system.submit(tasks.nap.options(priority=p), 0.02) for p in ("high", "normal", "low") * 30]
         for handle in handles:
             await handle.result(10)
-        assert not system.recorder.of(TaskHandedBack)
-        assert len(system.recorder.of(TaskEnded)) == 90
+        assert not system.recorder.of(TaskRequeued)
+        assert len(system.recorder.of(TaskFinished)) == 90
 
 
 async def test_a_helper_of_short_tasks_holds_several_at_a_time():

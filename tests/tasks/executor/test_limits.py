@@ -18,8 +18,8 @@ from fogactors.tasks.events import (
     DuplicateResult,
     LimitsUnavailable,
     PermitLost,
-    TaskHandedBack,
     TaskIsolated,
+    TaskRequeued,
     TaskStarted,
     ThreadAbandoned,
 )
@@ -176,7 +176,7 @@ async def test_waiting_tasks_of_a_paused_queue_are_passed_and_run_after_the_paus
         handles = await shop.submit(3)
         await wait_limited(handles[2])
         await set_paused(*queue, paused=True)
-        await fog.recorder.wait_for(TaskHandedBack)
+        await fog.recorder.wait_for(TaskRequeued)
         await shop.finish([await shop.work.options(priority="high").submit(3)])
         assert shop.started == [0, 3]
         await set_paused(*queue, paused=False)
@@ -248,7 +248,7 @@ async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again()
         handles = await shop.submit(1)
         await fog.recorder.wait_for(TaskStarted)
         fog.store.away = True
-        await fog.recorder.wait_for(PermitLost, runs_on=False)
+        await fog.recorder.wait_for(PermitLost, still_running=False)
         await eventually(lambda: not shop.running, "the end of the run")
         fog.store.away = False
         await shop.finish(handles)

@@ -3,13 +3,13 @@
 import pytest
 
 from fogactors.errors import WorkerLost
-from fogactors.messages import DeadLetter, Task
+from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
-from fogactors.tasks.events import TaskHandedBack, TaskIsolated, TaskStarted
+from fogactors.tasks.events import TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
-from fogactors.wire.topology import PARKED, TASK_DELIVERY_LIMIT
+from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
@@ -19,7 +19,7 @@ EXECUTOR = "tier-executor-light"
 
 
 async def letters(system):
-    parked = [each for each in await system.peek(PARKED) if each.type == DEAD_LETTER_TYPE]
+    parked = [each for each in await system.peek(DLQ_STREAM) if each.type == DEAD_LETTER_TYPE]
     return [decode(each.body, DeadLetter) for each in parked]
 
 
@@ -30,7 +30,7 @@ async def test_only_the_poisoned_task_among_fifty_is_given_up():
         killed = 0
         while True:
             await eventually(
-                lambda n=killed: tasks.runs["poison"] > n or system.ready(PARKED) > 0, "its next run or its end"
+                lambda n=killed: tasks.runs["poison"] > n or system.ready(DLQ_STREAM) > 0, "its next run or its end"
             )
             if tasks.runs["poison"] == killed:
                 break
@@ -98,7 +98,7 @@ async def test_a_hand_back_does_not_turn_lost_connections_into_crashes():
         await system.stop()  # it does not end within the drain, so it goes back
         await eventually(lambda: system.ready("tasks.normal") == 1, "it is back")
         (delivery,) = await system.peek("tasks.normal")
-        task = decode(delivery.body, Task)
+        task = decode(delivery.body, TaskMessage)
         assert (task.id, task.crashes) == (handle.id, 1)
 
 
@@ -132,7 +132,7 @@ async def test_isolating_a_suspect_hands_back_waiting_tasks_without_an_attempt()
         await eventually(lambda: sum(tasks.runs.values()) == 4, "four run, and four wait")
         await publish(system, message(tasks.note, b'{"name": "suspect"}', crashes=2, hops=1), key="high_priority")
         await system.recorder.wait_for(TaskIsolated)
-        back = await system.recorder.wait_for(TaskHandedBack, count=4)
+        back = await system.recorder.wait_for(TaskRequeued, count=4)
         assert "alone" in back.why
         tasks.gate("all").set()
         await eventually(lambda: all(tasks.runs[name] == 1 for name in "abcdefgh"), "all have run")
@@ -150,7 +150,7 @@ async def test_a_hand_back_keeps_the_number_of_crashes():
         await system.stop()  # it does not end within the drain, so it goes back
         await eventually(lambda: system.ready("tasks.normal") == 1, "it is back")
         (delivery,) = await system.peek("tasks.normal")
-        task = decode(delivery.body, Task)
+        task = decode(delivery.body, TaskMessage)
         assert (task.id, task.crashes, task.attempt) == (handle.id, 2, 1)
 
 

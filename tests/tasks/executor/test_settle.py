@@ -7,9 +7,9 @@ import pytest
 
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
-from fogactors.messages import Task, TaskResult
+from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import Keyspace, MemoryStore, breaker
-from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLettered, TaskEnded
+from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLettered, TaskFinished
 from fogactors.tasks.executor.settle import announce
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import RESULTS
@@ -29,7 +29,7 @@ async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
         setattr(system.store, switch, True)
         handles = [await system.submit(tasks.add, n, 1) for n in range(5)]
         failing = await system.submit(tasks.bad, "raise")
-        await system.recorder.wait_for(TaskEnded, count=6)
+        await system.recorder.wait_for(TaskFinished, count=6)
         await system.wait_idle()
         await anyio.sleep(0.4)  # time for looks whether it is back: one that is full can be read
         assert [event.away for event in system.recorder.of(ResultUnrecorded)] == [True]
@@ -66,7 +66,7 @@ async def test_a_hanging_store_delays_few_tasks():
     async with fog(wrap_store=hang, roles=("tier-executor",), timings=fast(retry_s=60.0)) as system:
         for n in range(40):
             await system.submit(tasks.add, n, 1)
-        await system.recorder.wait_for(TaskEnded, count=40)
+        await system.recorder.wait_for(TaskFinished, count=40)
         assert sum(each.asked for each in hanging) <= 4  # those that ran when it was not known yet: one for each slot
         assert system.ready("results.pending") == 40
         assert (await system.load()).unrecorded == 40
@@ -104,7 +104,7 @@ async def test_reads_do_not_delay_the_recovery_check():
     memory.away = True
     assert await its.record(TaskResult(task_id="a-1", name="t", state="failed", finished=datetime.now(UTC))) is None
     memory.away = False
-    task = Task(id="a-1", name="t", created=datetime.now(UTC))
+    task = TaskMessage(id="a-1", name="t", created=datetime.now(UTC))
     with anyio.fail_after(8):
         while told[-1].away:  # as many look-ups come as there can
             await its.result(task)
@@ -118,7 +118,7 @@ async def test_a_refused_result_is_published_again_before_the_task_is_requeued()
         system.store.away = True
         system.broker.faults.refuse("results.pending", 2)
         handle = await system.submit(tasks.note, "a")
-        await system.recorder.wait_for(TaskEnded)
+        await system.recorder.wait_for(TaskFinished)
         system.store.away = False
         assert await handle.result(5) == "a"
         assert tasks.runs["a"] == 1
@@ -145,7 +145,7 @@ async def test_a_task_with_a_stored_result_does_not_run_again_after_a_crash():
         await system.recorder.wait_for(DuplicateResult, task_id=handle.id)
         await settled(system)
         assert tasks.runs["a"] == 1
-        assert len(system.recorder.of(TaskEnded)) == 1
+        assert len(system.recorder.of(TaskFinished)) == 1
 
 
 async def test_a_crash_between_retry_and_ack_keeps_the_limit_of_attempts():
@@ -156,7 +156,7 @@ async def test_a_crash_between_retry_and_ack_keeps_the_limit_of_attempts():
         await eventually(lambda: not system.ready("retry.1"), "the delay queue is empty")
         await settled(system)
         assert tasks.runs["a"] <= 3 + 1
-        assert len(system.recorder.of(TaskEnded)) == 1
+        assert len(system.recorder.of(TaskFinished)) == 1
 
 
 async def test_a_crash_between_dead_letter_and_ack_gives_one_result():
@@ -165,14 +165,14 @@ async def test_a_crash_between_dead_letter_and_ack_gives_one_result():
         handle = await system.submit(tasks.bad, "raise")
         await system.recorder.wait_for(DuplicateResult, task_id=handle.id)
         await settled(system)
-        assert [event.state for event in system.recorder.of(TaskEnded)] == ["failed"]
+        assert [event.state for event in system.recorder.of(TaskFinished)] == ["failed"]
 
 
 async def test_the_executor_reports_the_end_even_if_the_reaper_is_faster():
     async with fog() as system:
         system.broker.faults.confirm_delay_s = 0.05  # the reaper has the letter before the executor has its confirm
         handle = await system.submit(tasks.bad, "raise")
-        await system.recorder.wait_for(TaskEnded, task_id=handle.id, state="failed")
+        await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="failed")
         assert not system.recorder.of(DuplicateResult)
 
 
@@ -230,7 +230,7 @@ async def test_a_reply_to_cannot_publish_into_the_feed():
         queue = await system.bus.open_exclusive("", ((RESULTS, "results.success.forged"),))
         await system.bus.consume(queue, got.append, prefetch=10)
         await publish(system, message(tasks.add, b'{"a": 1, "b": 2}', reply_to="results.success.forged"))
-        await system.recorder.wait_for(TaskEnded)
+        await system.recorder.wait_for(TaskFinished)
         await settled(system)
         assert got == []
 

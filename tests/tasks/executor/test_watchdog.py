@@ -4,7 +4,7 @@ import anyio
 import pytest
 
 from fogactors.core import ActorExited
-from fogactors.tasks.events import ConsumerStalled, TaskEnded
+from fogactors.tasks.events import ConsumerStalled, TaskFinished
 from fogactors.tasks.executor.watchdog import Quiet, answered, look
 from fogactors.testing.kit import eventually
 from tests.tasks import fog_tasks as tasks
@@ -81,6 +81,6 @@ async def test_idle_and_busy_consumers_are_not_replaced():
         await eventually(lambda: system.ready("tasks.normal") > 0, "more than it may hold")
         await anyio.sleep(0.2)
         tasks.gate("all").set()
-        await system.recorder.wait_for(TaskEnded, count=8)
+        await system.recorder.wait_for(TaskFinished, count=8)
         assert not system.recorder.of(ConsumerStalled)
         assert not system.recorder.of(ActorExited)

@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from fogactors.errors import MemoryLimitExceeded
-from fogactors.messages import Task
-from fogactors.tasks.executor.attempt import Attempt, GaveUp, Outcome, TryAgain
+from fogactors.messages import TaskMessage
+from fogactors.tasks.executor.attempt import Attempt, FailedPermanently, Outcome, RetryLater
 from fogactors.tasks.executor.jobs import Job, TimeLimits
 from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.process import memory
@@ -161,7 +161,7 @@ def willingness() -> int:
 
 
 async def attempt(number: int) -> Outcome:
-    task = Task(
+    task = TaskMessage(
         id="t-1",
         name=tasks.eat.name,
         args=msgspec.Raw(b'{"mb": 256, "hold_s": 60}'),
@@ -179,17 +179,17 @@ async def attempt(number: int) -> Outcome:
 
 async def test_a_task_over_its_limit_is_retried_and_then_given_up() -> None:
     again = await attempt(1)
-    assert isinstance(again, TryAgain)
+    assert isinstance(again, RetryLater)
     assert again.error.type == "MemoryLimitExceeded"
     end = await attempt(2)
-    assert isinstance(end, GaveUp)
+    assert isinstance(end, FailedPermanently)
     assert (end.reason, end.error.type) == ("memory_limit", "MemoryLimitExceeded")
     assert "limit of 128 MiB" in end.error.message
 
 
 async def test_an_ended_process_uses_no_memory() -> None:
     process = await anyio.open_process(["sleep", "60"])
-    family = memory.Family(process.pid)
+    family = memory.ProcessTree(process.pid)
     family.search()
     assert family.resident_mb() > 0
     process.kill()

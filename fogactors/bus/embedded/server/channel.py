@@ -22,9 +22,9 @@ from fogactors.bus.amqp.frames import (
     read_method,
     read_publish,
 )
-from fogactors.bus.embedded.channel import MemoryDelivery, Outcome, Subscription
+from fogactors.bus.embedded.channel import MemoryConsumer, MemoryDelivery, Settlement
 from fogactors.bus.embedded.queue import MemoryQueue
-from fogactors.bus.embedded.routing import Routes, headers_key
+from fogactors.bus.embedded.routing import Router, headers_key
 from fogactors.bus.embedded.server.messages import header_of, read_message
 from fogactors.errors import AccessRefused, BusError, QueueFull, QueueMissing, TopologyMismatch, Unroutable
 from fogactors.wire.definitions import policy_from_arguments
@@ -63,7 +63,7 @@ _Return: Final = _unchecked(commands.Basic.Return)
 _DeclareOk: Final = _unchecked(commands.Queue.DeclareOk)
 
 
-class Refused(Exception):
+class ProtocolError(Exception):
     """What a client asked for ends its channel or, as the protocol has it for some codes, its connection."""
 
     def __init__(self, code: int, text: str) -> None:
@@ -77,7 +77,7 @@ class Refused(Exception):
 
 
 class ServerChannel:
-    """One channel. Its methods raise `Refused`."""
+    """One channel. Its methods raise `ProtocolError`."""
 
     def __init__(self, connection: ServerConnection, number: int) -> None:
         self._connection = connection
@@ -87,8 +87,8 @@ class ServerChannel:
         self._is_closed = False
         self._prefetch = UNLIMITED
         self._tags = count(1)
-        self._consumers: dict[str, Subscription] = {}
-        self._subscriptions: set[Subscription] = set()
+        self._consumers: dict[str, MemoryConsumer] = {}
+        self._subscriptions: set[MemoryConsumer] = set()
         """Also those that have ended, until all of their deliveries are settled."""
         self._unsettled: dict[int, MemoryDelivery] = {}
         self._last_tag = 0
@@ -110,7 +110,7 @@ class ServerChannel:
 
     # -- closing
 
-    def fail(self, refused: Refused) -> None:
+    def fail(self, refused: ProtocolError) -> None:
         """Close the channel with an error, behind the confirms of what it has published. What the client has sent
         meanwhile is ignored."""
         self.close()
@@ -154,14 +154,14 @@ class ServerChannel:
     def on_method(self, payload: bytes) -> None:
         if not self._is_closing:
             if self._publishing is not None:
-                raise Refused(505, "UNEXPECTED_FRAME - a method before the whole content of the last one")
+                raise ProtocolError(505, "UNEXPECTED_FRAME - a method before the whole content of the last one")
             # The two that come with each message.
             if payload.startswith(_PUBLISH):
                 self._publishing = read_publish(payload)
                 return None
             if payload.startswith(_ACK):
                 tag, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
-                return self._settle(tag, Outcome.ACK, multiple=bool(multiple))
+                return self._settle(tag, Settlement.ACK, multiple=bool(multiple))
         method = read_method(payload)
         if self._is_closing:
             if isinstance(method, commands.Channel.Close) and self._is_closed:  # both close it at the same time
@@ -174,22 +174,22 @@ class ServerChannel:
         try:
             self._handle(method)
         except QueueMissing as error:
-            raise Refused(404, f"NOT_FOUND - {error}") from error
+            raise ProtocolError(404, f"NOT_FOUND - {error}") from error
         except AccessRefused as error:
-            raise Refused(405, f"RESOURCE_LOCKED - {error}") from error
+            raise ProtocolError(405, f"RESOURCE_LOCKED - {error}") from error
         except TopologyMismatch as error:
-            raise Refused(406, f"PRECONDITION_FAILED - {error}") from error
+            raise ProtocolError(406, f"PRECONDITION_FAILED - {error}") from error
         except BusError as error:
-            raise Refused(540, f"NOT_IMPLEMENTED - {error}") from error
+            raise ProtocolError(540, f"NOT_IMPLEMENTED - {error}") from error
 
     def on_header(self, payload: bytes) -> None:
         if self._is_closing:
             return
         if self._publishing is None:
-            raise Refused(505, "UNEXPECTED_FRAME - a content header without basic.publish")
+            raise ProtocolError(505, "UNEXPECTED_FRAME - a content header without basic.publish")
         self._header, self._missing = payload, read_body_size(payload)
         if self._missing > BODY_MAX:
-            raise Refused(
+            raise ProtocolError(
                 406, f"PRECONDITION_FAILED - message size {self._missing} is larger than configured max size {BODY_MAX}"
             )
         if not self._missing:
@@ -199,7 +199,7 @@ class ServerChannel:
         if self._is_closing:
             return
         if self._missing < len(payload) or self._publishing is None:
-            raise Refused(505, "UNEXPECTED_FRAME - more content than its header says")
+            raise ProtocolError(505, "UNEXPECTED_FRAME - more content than its header says")
         self._parts.append(payload)
         self._missing -= len(payload)
         if not self._missing:
@@ -213,14 +213,14 @@ class ServerChannel:
         header, self._publishing = self._header, None
         self._parts.clear()
         if exchange and self._exchange(exchange).is_internal:
-            raise Refused(403, f"ACCESS_REFUSED - cannot publish to internal exchange '{exchange}' in vhost '/'")
+            raise ProtocolError(403, f"ACCESS_REFUSED - cannot publish to internal exchange '{exchange}' in vhost '/'")
         if self._transaction is not None:
             self._transaction.append(partial(self._publish_again, publishing, header, body))
             return True
         try:
             message = read_message(header, body)
         except ValueError as error:
-            raise Refused(406, f"PRECONDITION_FAILED - invalid expiration: {error}") from error
+            raise ProtocolError(406, f"PRECONDITION_FAILED - invalid expiration: {error}") from error
         taken = True
         try:
             self._broker.publish(exchange, key, message, mandatory=mandatory)
@@ -245,12 +245,12 @@ class ServerChannel:
         """Do all that was published and settled in a transaction. The journal saves it as a whole."""
         work, self._transaction = self._transaction or [], None
         if False in [each() for each in work]:
-            raise Refused(406, "PRECONDITION_FAILED - partial tx completion")
+            raise ProtocolError(406, "PRECONDITION_FAILED - partial tx completion")
         self._transaction = []
 
         def answer(error: str) -> None:
             if error:
-                self.fail(Refused(406, f"PRECONDITION_FAILED - the transaction could not be saved: {error}"))
+                self.fail(ProtocolError(406, f"PRECONDITION_FAILED - the transaction could not be saved: {error}"))
             elif not self._is_closed:
                 self.send(commands.Tx.CommitOk())
 
@@ -277,11 +277,11 @@ class ServerChannel:
         broker, link, name = self._broker, self._connection.link, method.queue or ""
         tag = method.consumer_tag or f"amq.ctag-{self._number}-{next(self._tags)}"
         if tag in self._consumers:
-            raise Refused(530, f"NOT_ALLOWED - attempt to reuse consumer tag '{tag}'")
+            raise ProtocolError(530, f"NOT_ALLOWED - attempt to reuse consumer tag '{tag}'")
         queue = broker.queue(name, link)
         alone = queue.exclusive_consumer
         if (alone is not None and alone.active) or (method.exclusive and queue.info().consumers):
-            raise Refused(403, f"ACCESS_REFUSED - queue '{name}' in vhost '/' in exclusive use")
+            raise ProtocolError(403, f"ACCESS_REFUSED - queue '{name}' in vhost '/' in exclusive use")
         arguments = cast("dict[str, Any]", method.arguments or {})
         offset = _offset(arguments.get("x-stream-offset")) if queue.is_stream else None
         if not method.nowait:  # before the first delivery
@@ -318,7 +318,9 @@ class ServerChannel:
     def _hold(self, delivery: MemoryDelivery, *, no_ack: bool) -> int:
         self._last_tag += 1
         if no_ack:
-            self._connection.loop.call_soon(self._end_delivery, delivery, Outcome.ACK)  # later: its queue changes now
+            self._connection.loop.call_soon(
+                self._end_delivery, delivery, Settlement.ACK
+            )  # later: its queue changes now
         else:
             self._unsettled[self._last_tag] = delivery
         return self._last_tag
@@ -345,28 +347,28 @@ class ServerChannel:
         self.send(_GetOk(tag, delivery.redelivered, delivery.exchange, delivery.routing_key, ready))
         return self._write_content(header_of(delivery), delivery.body)
 
-    def _settle(self, tag: int, outcome: Outcome, *, multiple: bool = False) -> None:
+    def _settle(self, tag: int, outcome: Settlement, *, multiple: bool = False) -> None:
         if multiple:
             tags = list(takewhile(lambda each: not tag or each <= tag, self._unsettled))
         else:
             tags = [tag] if tag in self._unsettled else []
         if not tags and tag:
-            raise Refused(406, f"PRECONDITION_FAILED - unknown delivery tag {tag}")
+            raise ProtocolError(406, f"PRECONDITION_FAILED - unknown delivery tag {tag}")
         if self._transaction is None:
             self._settle_all(tags, outcome)
         else:
             self._transaction.append(partial(self._settle_all, tags, outcome))
 
-    def _settle_all(self, tags: Iterable[int], outcome: Outcome) -> None:
+    def _settle_all(self, tags: Iterable[int], outcome: Settlement) -> None:
         for each in tags:
             if (delivery := self._unsettled.pop(each, None)) is not None:
                 self._end_delivery(delivery, outcome)
 
-    def _end_delivery(self, delivery: MemoryDelivery, outcome: Outcome) -> None:
+    def _end_delivery(self, delivery: MemoryDelivery, outcome: Settlement) -> None:
         delivery.settle(outcome)
         self._forget_ended(delivery.subscription)
 
-    def _forget_ended(self, subscription: Subscription) -> None:
+    def _forget_ended(self, subscription: MemoryConsumer) -> None:
         if not subscription.active and not subscription.has_unsettled:
             subscription.end()
             self._subscriptions.discard(subscription)
@@ -377,10 +379,10 @@ class ServerChannel:
         broker, link = self._broker, self._connection.link
         match method:
             case commands.Basic.Nack():
-                outcome = Outcome.REQUEUE if method.requeue else Outcome.REJECT
+                outcome = Settlement.REQUEUE if method.requeue else Settlement.REJECT
                 self._settle(method.delivery_tag, outcome, multiple=method.multiple)
             case commands.Basic.Reject():
-                self._settle(method.delivery_tag or 0, Outcome.REQUEUE if method.requeue else Outcome.REJECT)
+                self._settle(method.delivery_tag or 0, Settlement.REQUEUE if method.requeue else Settlement.REJECT)
             case commands.Basic.Consume():
                 self._consume(method)
             case commands.Basic.Cancel():
@@ -396,18 +398,18 @@ class ServerChannel:
                 self._prefetch = method.prefetch_count or UNLIMITED
                 self.send(commands.Basic.QosOk())
             case commands.Basic.Recover() | commands.Basic.RecoverAsync():
-                self._settle_all(tuple(self._unsettled), Outcome.REQUEUE)  # at once, also in a transaction
+                self._settle_all(tuple(self._unsettled), Settlement.REQUEUE)  # at once, also in a transaction
                 if isinstance(method, commands.Basic.Recover):
                     self.send(commands.Basic.RecoverOk())
             case commands.Channel.Flow(active=True):
                 self.send(commands.Channel.FlowOk(active=True))
             case commands.Tx.Select():
                 if self._confirms:
-                    raise Refused(406, "PRECONDITION_FAILED - cannot switch from confirm to tx mode")
+                    raise ProtocolError(406, "PRECONDITION_FAILED - cannot switch from confirm to tx mode")
                 self._transaction = self._transaction or []
                 self.send(commands.Tx.SelectOk())
             case commands.Tx.Commit() | commands.Tx.Rollback() if self._transaction is None:
-                raise Refused(406, "PRECONDITION_FAILED - channel is not transactional")
+                raise ProtocolError(406, "PRECONDITION_FAILED - channel is not transactional")
             case commands.Tx.Commit():
                 self._commit()
             case commands.Tx.Rollback():
@@ -415,7 +417,7 @@ class ServerChannel:
                 self.send(commands.Tx.RollbackOk())
             case commands.Confirm.Select():
                 if self._transaction is not None:
-                    raise Refused(406, "PRECONDITION_FAILED - cannot switch from tx to confirm mode")
+                    raise ProtocolError(406, "PRECONDITION_FAILED - cannot switch from tx to confirm mode")
                 self._confirms = True
                 if not method.nowait:
                     self.send(commands.Confirm.SelectOk())
@@ -454,14 +456,14 @@ class ServerChannel:
             case commands.Queue.Delete():
                 self._delete_queue(method)
             case _:
-                raise Refused(540, f"NOT_IMPLEMENTED - {method.name}")
+                raise ProtocolError(540, f"NOT_IMPLEMENTED - {method.name}")
 
-    def _exchange(self, name: str) -> Routes:
+    def _exchange(self, name: str) -> Router:
         if not name:
-            raise Refused(403, "ACCESS_REFUSED - operation not permitted on the default exchange")
+            raise ProtocolError(403, "ACCESS_REFUSED - operation not permitted on the default exchange")
         exchange = self._broker.exchange(name)
         if exchange is None:
-            raise Refused(404, f"NOT_FOUND - no exchange '{name}' in vhost '/'")
+            raise ProtocolError(404, f"NOT_FOUND - no exchange '{name}' in vhost '/'")
         return exchange
 
     def _binding(
@@ -479,11 +481,11 @@ class ServerChannel:
         if method.passive or not name:
             self._exchange(name)
         elif method.exchange_type not in ("direct", "topic", "fanout", "headers"):
-            raise Refused(406, f"PRECONDITION_FAILED - unknown exchange type '{method.exchange_type}'")
+            raise ProtocolError(406, f"PRECONDITION_FAILED - unknown exchange type '{method.exchange_type}'")
         elif name.startswith("amq.") and self._broker.exchange(name) is None:
-            raise Refused(403, f"ACCESS_REFUSED - exchange name '{name}' contains reserved prefix 'amq.*'")
+            raise ProtocolError(403, f"ACCESS_REFUSED - exchange name '{name}' contains reserved prefix 'amq.*'")
         elif method.arguments:
-            raise Refused(540, f"NOT_IMPLEMENTED - the argument {next(iter(method.arguments))} of exchanges")
+            raise ProtocolError(540, f"NOT_IMPLEMENTED - the argument {next(iter(method.arguments))} of exchanges")
         else:
             exchange = Exchange(name, method.exchange_type)
             self._broker.declare(Topology(exchanges=(exchange,)), auto_delete=method.auto_delete)
@@ -494,10 +496,10 @@ class ServerChannel:
     def _delete_exchange(self, method: commands.Exchange.Delete) -> None:
         name = method.exchange or ""
         if not name or name.startswith("amq."):
-            raise Refused(403, f"ACCESS_REFUSED - operation not permitted on the exchange '{name}'")
+            raise ProtocolError(403, f"ACCESS_REFUSED - operation not permitted on the exchange '{name}'")
         exchange = self._broker.exchange(name)
         if method.if_unused and exchange is not None and exchange.is_bound:
-            raise Refused(406, f"PRECONDITION_FAILED - exchange '{name}' in vhost '/' in use")
+            raise ProtocolError(406, f"PRECONDITION_FAILED - exchange '{name}' in vhost '/' in use")
         self._broker.delete_exchange(name)
         if not method.nowait:
             self.send(commands.Exchange.DeleteOk())
@@ -508,7 +510,7 @@ class ServerChannel:
         if method.passive:
             pass
         elif name.startswith("amq."):
-            raise Refused(403, f"ACCESS_REFUSED - queue name '{name}' contains reserved prefix 'amq.*'")
+            raise ProtocolError(403, f"ACCESS_REFUSED - queue name '{name}' contains reserved prefix 'amq.*'")
         elif method.exclusive:
             name = broker.declare_exclusive(link, name, (), _policy(arguments))
             if method.auto_delete:
@@ -520,7 +522,7 @@ class ServerChannel:
                     raise AccessRefused(f"queue {name!r} exists, and is exclusive")
             kind: Literal["quorum", "stream"] = "stream" if arguments.get("x-queue-type") == "stream" else "quorum"
             if kind == "stream" and method.auto_delete:
-                raise Refused(406, "PRECONDITION_FAILED - invalid property 'auto-delete' for a stream")
+                raise ProtocolError(406, "PRECONDITION_FAILED - invalid property 'auto-delete' for a stream")
             queue = Queue(name, kind, _policy(arguments))
             broker.declare(Topology(queues=(queue,)), auto_delete=method.auto_delete)
         info = broker.queue(name, link).info()
@@ -535,9 +537,9 @@ class ServerChannel:
             pass
         else:
             if method.if_unused and info.consumers:
-                raise Refused(406, f"PRECONDITION_FAILED - queue '{method.queue}' in vhost '/' in use")
+                raise ProtocolError(406, f"PRECONDITION_FAILED - queue '{method.queue}' in vhost '/' in use")
             if method.if_empty and info.ready:
-                raise Refused(406, f"PRECONDITION_FAILED - queue '{method.queue}' in vhost '/' not empty")
+                raise ProtocolError(406, f"PRECONDITION_FAILED - queue '{method.queue}' in vhost '/' not empty")
             self._broker.delete_queue(info.name)
             count = info.ready
         if not method.nowait:
@@ -547,7 +549,7 @@ class ServerChannel:
 def _offset(value: Any) -> int | Literal["first", "next"] | None:
     if value is None or isinstance(value, int) or value in ("first", "next"):
         return value
-    raise Refused(540, f"NOT_IMPLEMENTED - x-stream-offset {value!r}; use 'first', 'next' or a number")
+    raise ProtocolError(540, f"NOT_IMPLEMENTED - x-stream-offset {value!r}; use 'first', 'next' or a number")
 
 
 def _policy(arguments: dict[str, Any]) -> Policy:
@@ -555,6 +557,6 @@ def _policy(arguments: dict[str, Any]) -> Policy:
     try:
         return policy_from_arguments(arguments)
     except NotImplementedError as error:
-        raise Refused(540, f"NOT_IMPLEMENTED - {error}") from None
+        raise ProtocolError(540, f"NOT_IMPLEMENTED - {error}") from None
     except ValueError as error:
-        raise Refused(406, f"PRECONDITION_FAILED - {error}") from None
+        raise ProtocolError(406, f"PRECONDITION_FAILED - {error}") from None

@@ -24,8 +24,8 @@ from fogactors.bus.amqp.frames import (
 )
 from fogactors.bus.base import BusStats
 from fogactors.bus.embedded.broker import MemoryBroker
-from fogactors.bus.embedded.channel import Connection as BrokerConnection
-from fogactors.bus.embedded.server.channel import Refused, ServerChannel
+from fogactors.bus.embedded.channel import MemoryConnection as BrokerConnection
+from fogactors.bus.embedded.server.channel import ProtocolError, ServerChannel
 from fogactors.errors import BusError
 from fogactors.listener import accepting, bind
 from fogactors.wire.topology import Exchange, Topology
@@ -163,7 +163,7 @@ class ServerConnection(asyncio.Protocol):
                     self._on_frame(kind, number, payload, used)
         except NotAmqp as error:
             self.fail(501, f"FRAME_ERROR - {error}")
-        except Refused as refused:
+        except ProtocolError as refused:
             self.fail(refused.code, refused.text)
         except Exception as error:  # a frame that cannot be read ends its connection, and not the broker
             self.fail(502, f"SYNTAX_ERROR - {type(error).__name__}: {error}")
@@ -175,10 +175,10 @@ class ServerConnection(asyncio.Protocol):
         if channel is None:
             method = read_method(payload) if kind == METHOD else None
             if not isinstance(method, commands.Channel.Open):
-                raise Refused(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
+                raise ProtocolError(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
             if (opened := len(self._channels)) >= CHANNEL_MAX:
                 text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({CHANNEL_MAX})"
-                raise Refused(530, f"NOT_ALLOWED - {text}")
+                raise ProtocolError(530, f"NOT_ALLOWED - {text}")
             self._channels[number] = ServerChannel(self, number)
             return self.send(number, commands.Channel.OpenOk())
         used[channel] = None
@@ -189,7 +189,7 @@ class ServerConnection(asyncio.Protocol):
                 channel.on_header(payload)
             elif kind == BODY:
                 channel.on_body(payload)
-        except Refused as refused:
+        except ProtocolError as refused:
             if refused.closes_connection:
                 raise
             channel.fail(refused)
@@ -205,7 +205,7 @@ class ServerConnection(asyncio.Protocol):
             case commands.Connection.TuneOk():
                 self.frame_max = min(method.frame_max or FRAME_MAX, FRAME_MAX)
                 if self.frame_max < FRAME_MIN:
-                    raise Refused(530, f"NOT_ALLOWED - frame_max {self.frame_max} is less than {FRAME_MIN}")
+                    raise ProtocolError(530, f"NOT_ALLOWED - frame_max {self.frame_max} is less than {FRAME_MIN}")
                 self._heartbeat_s = method.heartbeat
             case commands.Connection.Open():
                 self._open(method.virtual_host)
@@ -217,21 +217,21 @@ class ServerConnection(asyncio.Protocol):
             case commands.Connection.UpdateSecret():  # for tokens that expire, which a password does not
                 self.send(0, commands.Connection.UpdateSecretOk())
             case _:
-                raise Refused(503, f"COMMAND_INVALID - {method.name} is no command for a server")
+                raise ProtocolError(503, f"COMMAND_INVALID - {method.name} is no command for a server")
 
     def _log_in(self, kind: int, number: int, payload: bytes) -> None:
         if self._is_closing:  # Each connection gets one attempt.
             self._end()
             return
         if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
-            raise Refused(503, "COMMAND_INVALID - expected 'connection.start-ok'")
+            raise ProtocolError(503, "COMMAND_INVALID - expected 'connection.start-ok'")
         # A crafted table is expensive to decode, so the client properties are skipped until the password is verified.
         credentials = payload[8 + int.from_bytes(payload[4:8]) :]
         start = commands.Connection.StartOk()
         start.unmarshal(bytes(4) + credentials)
         password = str(start.response).rpartition("\0")[2]
         if start.mechanism != "PLAIN" or not hmac.compare_digest(password.encode(), self._password.encode()):
-            raise Refused(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
+            raise ProtocolError(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
         start.unmarshal(payload[4:])
         self._name = str((start.client_properties or {}).get("connection_name") or "client")
         self._is_logged_in = True
@@ -242,13 +242,13 @@ class ServerConnection(asyncio.Protocol):
 
     def _open(self, virtual_host: str) -> None:
         if self._watch is not None:
-            raise Refused(503, "COMMAND_INVALID - the connection is already open")
+            raise ProtocolError(503, "COMMAND_INVALID - the connection is already open")
         if virtual_host not in ("/", ""):
-            raise Refused(530, f"NOT_ALLOWED - vhost {virtual_host} not found; the only one is /")
+            raise ProtocolError(530, f"NOT_ALLOWED - vhost {virtual_host} not found; the only one is /")
         try:
             self.link = self.broker.connect(self._name, BusStats())
         except BusError as error:
-            raise Refused(320, f"CONNECTION_FORCED - {error}") from error
+            raise ProtocolError(320, f"CONNECTION_FORCED - {error}") from error
         if self._timer is not None:
             self._timer.cancel()
         if self._heartbeat_s:  # aiormq fails if one comes before the answer
