@@ -8,13 +8,13 @@ import pytest
 
 from fogactors import FlowHandle, chain, gather
 from fogactors.errors import TaskFailed
-from tests.flows.shop import fail, poison, report, shop, slowly, times, total, write_total
 from tests.integration.fog import Fog, until
 from tests.integration.test_up_killed import begin, kill
+from tests.tasks.flows.shop import fail, poison, report, shop, slowly, times, total, write_total
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
-WORKER = ("worker", "tests.flows.shop:shop")
+WORKER = ("worker", "tests.tasks.flows.shop:shop")
 MEMBERS = 2500
 """More than one window."""
 

@@ -14,7 +14,7 @@ from fogactors.roles.sentinel.state import (
 )
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
-from tests.roles.sentinel_stage import A, B, C, running, stage
+from tests.roles.sentinel.stage import A, B, C, running, stage
 
 pytestmark = pytest.mark.asyncio
 

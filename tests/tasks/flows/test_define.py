@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from fogactors import Outcome, Service, chain, gather
 from fogactors.errors import TaskError
 from fogactors.tasks.flows.fit import fits
-from tests.flows.shop import Size, note, paged_total, shop, text, times, total
+from tests.tasks.flows.shop import Size, note, paged_total, shop, text, times, total
 
 other = Service("other")
 
@@ -63,7 +63,7 @@ async def test_a_wrong_flow_is_refused_before_anything_is_stored(message):
         with pytest.raises(TaskError) as raised:
             await shop.submit(REFUSED[message]())
         (line,) = str(raised.value).splitlines()
-        assert message in line.replace("tests.flows.shop.", "")
+        assert message in line.replace("tests.tasks.flows.shop.", "")
         assert not fog.store.flows.due
 
 

@@ -13,7 +13,7 @@ from fogactors.roles.sentinel.state import (
 )
 from fogactors.store import CLUSTER_STOPPING
 from fogactors.timings import Timings
-from tests.roles.sentinel_stage import A, B, running, stage
+from tests.roles.sentinel.stage import A, B, running, stage
 
 pytestmark = pytest.mark.asyncio
 

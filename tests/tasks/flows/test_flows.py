@@ -23,7 +23,7 @@ from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode
-from tests.flows.shop import (
+from tests.tasks.flows.shop import (
     Size,
     alone,
     crash,

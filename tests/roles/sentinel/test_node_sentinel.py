@@ -28,7 +28,7 @@ from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import role_context
 from fogactors.testing.kit import eventually
 from fogactors.wire.access import TAG
-from tests.roles.sentinel_stage import A, B, C, running, stage
+from tests.roles.sentinel.stage import A, B, C, running, stage
 
 pytestmark = pytest.mark.asyncio
 

@@ -18,11 +18,10 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.amqp.bus import FIRST_CONFIRM_S
 from fogactors.bus.amqp.publisher import UNCONFIRMED_MAX
 from fogactors.errors import BusUnavailable, Unroutable
+from tests.bus.amqp.support import each_fails, failing, far, quiet, through, work
+from tests.bus.support import DEADLINE_S, Inbox, Names, eventually, send
 from tests.services import RabbitMQ
 from tests.support.proxy import TcpProxy
-
-from .amqp_support import each_fails, failing, far, quiet, through, work
-from .support import DEADLINE_S, Inbox, Names, eventually, send
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

@@ -12,10 +12,9 @@ from anyio.abc import SocketAttribute, SocketStream
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, BusUnavailable, FogError, MessageTooLarge, QueueMissing, Unroutable
+from tests.bus.amqp.support import failing, far, quiet
+from tests.bus.support import Inbox, Names, eventually, send, work
 from tests.services import RabbitMQ
-
-from .amqp_support import failing, far, quiet
-from .support import Inbox, Names, eventually, send, work
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

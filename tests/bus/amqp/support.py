@@ -15,10 +15,9 @@ import pytest
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import BusUnavailable
+from tests.bus.support import Names, eventually, work
 from tests.services import RabbitMQ
 from tests.support.proxy import TcpProxy
-
-from .support import Names, eventually, work
 
 
 @dataclass

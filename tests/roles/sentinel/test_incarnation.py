@@ -14,7 +14,7 @@ from fogactors.roles.sentinel.state import (
     StaleData,
 )
 from fogactors.testing.kit import eventually
-from tests.roles.sentinel_stage import A, B, C, Stage, running, stage
+from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
 
 pytestmark = pytest.mark.asyncio
 

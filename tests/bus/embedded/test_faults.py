@@ -14,8 +14,7 @@ from fogactors.errors import (
 )
 from fogactors.testing import Faults
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology, fog_topology
-
-from .support import DEADLINE_S, Inbox, client, queue, virtually
+from tests.bus.support import DEADLINE_S, Inbox, client, queue, virtually
 
 # -- virtual time
 

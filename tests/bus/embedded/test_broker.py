@@ -19,8 +19,7 @@ from fogactors.errors import (
 )
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import due_queue
-
-from .support import Inbox, bodies, client, queue
+from tests.bus.support import Inbox, bodies, client, queue
 
 # -- exact limits and orders
 

@@ -13,10 +13,9 @@ import uvloop
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import BusUnavailable
+from tests.bus.amqp.support import far, quiet
+from tests.bus.support import Names, send, work
 from tests.services import RabbitMQ
-
-from .amqp_support import far, quiet
-from .support import Names, send, work
 
 pytestmark = [pytest.mark.system, pytest.mark.services]
 

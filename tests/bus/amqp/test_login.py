@@ -12,11 +12,10 @@ import pytest
 from fogactors.bus import Consumer, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, BusUnavailable
+from tests.bus.amqp.support import quiet
+from tests.bus.support import Inbox, Names, work
 from tests.integration.tls import TlsRabbitMQ, make_authority, make_certificate
 from tests.services import ServiceUnavailable, skip_or_fail
-
-from .amqp_support import quiet
-from .support import Inbox, Names, work
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
