@@ -1,6 +1,7 @@
 """What all tests need."""
 
 import gc
+import logging
 import secrets
 
 import pytest
@@ -39,3 +40,10 @@ def separate_links(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(tmp_path_factory.getbasetemp() / f"links-{secrets.token_hex(8)}"))
         yield
+
+
+@pytest.fixture(autouse=True)
+def reset_log_level():
+    """Undo the log level that a CLI command sets when a test runs it in this process."""
+    yield
+    logging.getLogger("fogactors").setLevel(logging.NOTSET)

@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.messaging.log_events import RequestFailed, log_event
+from fogactors.messaging.log_events import RequestFailed
+from fogactors.tasks.event_log import log_event
 from fogactors.text import printable, printable_json
 
 HOSTILE = ["\x1b[2J", "a\nb", "\x9b31m", "\u202eevil", "\x7f", "\u2028"]
@@ -31,4 +32,4 @@ def test_an_error_from_a_message_cannot_forge_a_line_of_the_log(caplog):
     )
     log_event(fact)
     assert caplog.records[0].levelno == logging.WARNING
-    assert caplog.messages == ["shop: request 1 failed: no\\nERROR forged\na\n  b\\x1b[2J"]
+    assert caplog.text.splitlines()[1:] == ["a", "  b\\x1b[2J"]

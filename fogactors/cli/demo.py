@@ -28,7 +28,7 @@ from fogactors.journal import Journal
 from fogactors.messages import PRIORITIES, Priority
 from fogactors.observe.board import Board
 from fogactors.observe.console import live
-from fogactors.observe.log import Log
+from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
@@ -88,9 +88,9 @@ async def _demo(
     console = make_console(stderr=True)  # so that the report can be piped
     show = not no_live and console.is_interactive
     log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
-    log = Log("error" if show else "warning", log_format, node=settings.node.name, role="demo")
+    log_to_stderr("error" if show else "warning", log_format, node=settings.node.name, role="demo")
     if not show:
-        log.attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
+        Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
     stopping = Stopping(settings.shutdown.budget_s, events)
     tiers = tuple(tier.name for tier in settings.tiers)
     embedded = settings.bus.is_embedded
@@ -112,7 +112,6 @@ async def _demo(
                 settings,
                 WORK if embedded else (),
                 events=events,
-                urgent=log.write_urgent,
                 stop=stopping.event,
                 needs=("admin" if workers else "submitter",),
                 journal=journal,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import sys
@@ -38,7 +39,7 @@ from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
 from fogactors.observe.board import Board
-from fogactors.observe.log import Log
+from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP
 from fogactors.runtime.boot import Stopping, notify_ready
@@ -273,10 +274,10 @@ async def _serve(
     for each in hosted:
         each.schedules.declared(settings.schedules)  # an invalid one is refused before any task starts
     events = Events()
-    log = Log(settings.log.level, settings.log.format, node=settings.node.name, role=name)
-    if not show:  # the display has the terminal to itself, and shows what went wrong
-        log.attach(events)
-        log.show_logs()
+    # The live display shows errors itself, so events are then logged only for the application's own handlers.
+    if not show or logging.getLogger("fogactors").hasHandlers():
+        log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
+        Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
     # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
@@ -292,7 +293,6 @@ async def _serve(
                     roles,
                     tiers=tiers,
                     events=events,
-                    urgent=log.write_urgent,
                     request_stop=stopping.request,
                     stop=stopping.event,
                     health=health,

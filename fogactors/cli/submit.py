@@ -29,7 +29,7 @@ from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.errors import ConfigError
 from fogactors.messages import Priority, TaskResult
-from fogactors.observe.log import Log
+from fogactors.observe.log import Log, log_to_stderr
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
@@ -120,8 +120,8 @@ async def _submit(
     settings: Settings, submit: Callable[[Submitter], Awaitable[Handle[Any]]], wait_s: float | None, json: bool
 ) -> int:
     events = Events()
-    log = Log("warning", settings.log.format, node=settings.node.name, role="submit")
-    log.attach(events)
+    log_to_stderr("warning", settings.log.format, node=settings.node.name, role="submit")
+    Log().attach(events)
     stopping = Stopping(settings.shutdown.budget_s, events)
     handle: Handle[Any] | None = None
     result: TaskResult | None = None
@@ -130,7 +130,7 @@ async def _submit(
     async with anyio.create_task_group() as beside:
         beside.start_soon(stopping.watch_signals)
         async with (
-            Program.start(settings, roles, events=events, urgent=log.write_urgent, stop=stopping.event) as program,
+            Program.start(settings, roles, events=events, stop=stopping.event) as program,
             program.submitter() as submitter,
             anyio.create_task_group() as work,
         ):

@@ -1,8 +1,7 @@
 """The log events of a tree of actors, each a frozen value.
 
 Log lines, metrics and the display are derived from these in `observe`; nothing in `core` logs. `at` is the event loop's
-clock in seconds, `path` the actor's place in the tree (`root/executor/link`). An event knows how important it is
-(`level`, which is `info` where it says nothing else) and, as `str(event)`, what happened.
+clock in seconds, `path` the actor's place in the tree (`root/executor/link`). `level` is the log level.
 """
 
 from __future__ import annotations
@@ -60,9 +59,6 @@ class ActorExited(ActorEvent):
 
     level = "debug"
 
-    def __str__(self) -> str:
-        return f"{self.path} {self.exit}"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartFailed(ActorEvent):
@@ -75,9 +71,6 @@ class RestartFailed(ActorEvent):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        return f"{self.path} did not come up: {self.error}"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorPaused(ActorEvent):
@@ -88,9 +81,6 @@ class SupervisorPaused(ActorEvent):
     pauses: int
 
     level = "warning"
-
-    def __str__(self) -> str:
-        return f"{self.path}: {self.child} is tried again in {self.delay_s:.1f} s"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,9 +93,6 @@ class SupervisorEscalated(ActorEvent):
 
     level = "error"
 
-    def __str__(self) -> str:
-        return f"{self.path} gives up: {self.child} failed too often"
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildStuck(ActorEvent):
@@ -114,9 +101,6 @@ class ChildStuck(ActorEvent):
     waited_s: float
 
     level = "error"
-
-    def __str__(self) -> str:
-        return f"{self.path} does not end"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,9 +131,6 @@ class SubscriberFailed(ActorEvent):
     error: BaseException
 
     level = "error"
-
-    def __str__(self) -> str:
-        return f"{self.path} failed and gets no more events: {self.error}"
 
 
 class Events:

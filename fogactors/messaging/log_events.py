@@ -1,22 +1,16 @@
 """The log events of events and requests on their way to a handler, each a frozen value.
 
-`level`, `logger` and `str(event)` are as in `fogactors.tasks.events`.
+`fogactors.tasks.event_log` describes `level` and `logger`.
 """
 
 from __future__ import annotations
 
-import logging
 from datetime import datetime
-from typing import Final, Literal
+from typing import Literal
 
 from msgspec import Struct
 
 from fogactors.messages import Reason
-from fogactors.tasks.logs import WITH_TRACEBACK
-from fogactors.tasks.tracing import traced
-from fogactors.text import printable
-
-_LEVELS: Final = logging.getLevelNamesMapping()
 
 
 class QueueEvent(Struct, frozen=True, kw_only=True):
@@ -48,10 +42,6 @@ class EventRetried(DeliveryEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        what = f"event {self.event_type} {self.event_id} of {self.queue}"
-        return f"{what}: attempt {self.attempt}: {self.error}; again in {self.delay_s:g} s"
-
 
 class EventUnknown(DeliveryEvent, frozen=True, kw_only=True):
     """The event's data does not match this handler, so it waits up to `timeout_s` seconds for another one in the group.
@@ -63,10 +53,6 @@ class EventUnknown(DeliveryEvent, frozen=True, kw_only=True):
     timeout_s: float
 
     level = "warning"
-
-    def __str__(self) -> str:
-        offered = f"{self.event_id} is offered to other workers of {self.queue} for up to {self.timeout_s:g} s"
-        return f"{self.mismatch}; {offered}"
 
 
 class EventDeadLettered(DeliveryEvent, frozen=True, kw_only=True):
@@ -80,10 +66,6 @@ class EventDeadLettered(DeliveryEvent, frozen=True, kw_only=True):
 
     level = "error"
 
-    def __str__(self) -> str:
-        what = f"event {self.event_type} {self.event_id} of {self.queue}"
-        return f"{what}: given up ({self.reason}): {self.error}; it is {'a dead letter' if self.kept else 'dropped'}"
-
 
 class EventGroupFull(QueueEvent, frozen=True, kw_only=True):
     """So many events wait that the oldest are dropped. `total`: how often that was seen; emitted at the 1st, 2nd, 4th,
@@ -93,9 +75,6 @@ class EventGroupFull(QueueEvent, frozen=True, kw_only=True):
     total: int
 
     level = "warning"
-
-    def __str__(self) -> str:
-        return f"{self.queue}: {self.ready} events wait, the oldest are dropped"
 
 
 class RequestEvent(Struct, frozen=True, kw_only=True):
@@ -118,9 +97,6 @@ class RequestFailed(RequestEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        return f"{self.service}: request {self.request_id} failed: {self.error}"
-
 
 class RequestDropped(RequestEvent, frozen=True, kw_only=True):
     """Nobody gets an answer; the caller knows, because it had none.
@@ -131,22 +107,3 @@ class RequestDropped(RequestEvent, frozen=True, kw_only=True):
     """
 
     reason: Literal["expired", "late", "malformed", "unsent"]
-
-    def __str__(self) -> str:
-        return f"{self.service}: request {self.request_id} has no answer: {self.reason}"
-
-
-def log_event(event: object) -> None:
-    """Log an event that names a logger, for a program that does not look at events itself.
-
-    What happened is one line, whatever was in the message, and its traceback stands on the lines after it.
-    """
-    name: str | None = getattr(event, "logger", None)
-    if name is None:
-        return
-    logger, level = logging.getLogger(name), _LEVELS[getattr(event, "level", "info").upper()]
-    if logger.isEnabledFor(level):
-        trace: str | None = getattr(event, "traceback", None)
-        below = "\n" + printable(trace.rstrip(), keep="\n\t") if trace else ""
-        with traced(getattr(event, "traceparent", None)):  # where log filters look for the trace id
-            logger.log(level, WITH_TRACEBACK, printable(str(event)), below)

@@ -11,9 +11,8 @@ success at once. So an actor that fails (somebody deleted its queue) affects non
 
 from __future__ import annotations
 
-import logging
 import random
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from types import TracebackType
@@ -27,8 +26,6 @@ from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.bus.link import link_spec
 from fogactors.core import (
-    ActorExited,
-    ActorStarted,
     ActorSystem,
     Backoff,
     ChildSpec,
@@ -36,7 +33,6 @@ from fogactors.core import (
     Intensity,
     Ref,
     RemoveChild,
-    RestartFailed,
     StartChild,
     SupervisorSpec,
 )
@@ -46,11 +42,10 @@ from fogactors.errors import (
     AskTimeout,
     BusUnavailable,
     ConfigError,
-    FogError,
     MessageTooLarge,
     StartFailed,
 )
-from fogactors.messaging.log_events import log_event
+from fogactors.tasks.event_log import Log
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login
@@ -61,10 +56,6 @@ RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
 """As for roles. An attempt at a closed port takes a millisecond."""
 ENVELOPE_BYTES: Final = 65_536
 """The limit holds for what an application publishes. We publish it again in a dead letter, as base64."""
-QUIET_S: Final = 60.0
-"""The least time between two log messages about lost connections."""
-
-_log: Final = logging.getLogger("fogactors.connection")
 
 
 @dataclass(eq=False, repr=False)
@@ -130,9 +121,7 @@ class Session:
             await _connect(bus, timeout)
             actors = await stack.enter_async_context(ActorSystem(events=events))
             if events is None:
-                log = ConnectionLog(name, f"{_id(name)}/link", lambda: bus.is_open)
-                actors.events.subscribe(log.hear)
-                actors.events.subscribe(log_event)
+                Log(lambda: bus.is_open).attach(actors.events)
             await actors.start(_recovering(_id(name), link_spec(bus, RECONNECT)))
             user = unquote(urlsplit(with_quoted_login(broker)).username or "guest")
             yield cls(name, bus, actors, max_body, user)
@@ -313,62 +302,3 @@ async def _connect(bus: Bus, timeout: float) -> None:
                 raise BusUnavailable(f"{error} (waited {timeout:g} s)") from error
         await anyio.sleep(min(RECONNECT.delay(tries, rng), max(0.0, deadline - anyio.current_time())))
         tries += 1
-
-
-class ConnectionLog:
-    """Logs the lost and recovered connections of a session, and the failures of its actors.
-
-    Failures while the connection is down are its consequences, and are not logged.
-
-    Args:
-        name: the session's.
-        link: the path of the actor that holds the connection.
-        is_open: tells whether there is a connection now.
-    """
-
-    def __init__(self, name: str, link: str, is_open: Callable[[], bool]) -> None:
-        self._name = name
-        self._link = link
-        self._is_open = is_open
-        self._lost_at: float | None = None
-        self._logged_at: float | None = None
-        self._is_logged = False
-        self._unlogged = 0
-
-    def hear(self, fact: object) -> None:
-        """Log an event of the actor system, if it is worth a line."""
-        match fact:
-            case ActorExited(path=self._link) if fact.exit.is_failure:
-                self._lost(fact.at, f"{fact.exit.error}; connecting again")
-            case RestartFailed(path=self._link):
-                lost_s = fact.at - (fact.at if self._lost_at is None else self._lost_at)
-                self._lost(fact.at, f"{self._name}: no connection to the broker for {lost_s:.0f} s: {fact.error}")
-            case ActorStarted(path=self._link) if self._lost_at is not None:
-                self._recovered(fact.at)
-            case ActorExited() if fact.exit.is_failure and self._is_open():
-                _log.warning("%s: %s", fact.path, fact.exit, exc_info=_foreign(fact.exit.error))
-            case RestartFailed() if self._is_open() and fact.pauses & (fact.pauses - 1) == 0:
-                _log.warning("%s did not come up: %s", fact.path, fact.error, exc_info=_foreign(fact.error))
-            case _:
-                pass
-
-    def _lost(self, at: float, text: str) -> None:
-        if self._lost_at is None:
-            self._lost_at = at
-            self._unlogged += 1
-        if self._logged_at is not None and at - self._logged_at < QUIET_S:
-            return
-        _log.warning(
-            "%s%s", text, f" (lost {self._unlogged} times since the last message)" if self._unlogged > 1 else ""
-        )
-        self._logged_at, self._is_logged, self._unlogged = at, True, 0
-
-    def _recovered(self, at: float) -> None:
-        if self._is_logged and self._lost_at is not None:
-            _log.warning("%s: connected to the broker again after %.1f s", self._name, at - self._lost_at)
-        self._lost_at, self._is_logged = None, False
-
-
-def _foreign(error: BaseException | None) -> BaseException | None:
-    """Return the error if its traceback is worth logging. The text of our own errors says enough."""
-    return None if isinstance(error, FogError) else error

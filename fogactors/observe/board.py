@@ -21,6 +21,7 @@ from fogactors.core import (
 from fogactors.messages import Reason, TaskState
 from fogactors.observe.stats import Rate
 from fogactors.roles.metrics.totals import Totals
+from fogactors.tasks.event_log import describe
 from fogactors.tasks.events import (
     ResultUnrecorded,
     TaskDeadLettered,
@@ -29,6 +30,7 @@ from fogactors.tasks.events import (
     ThreadAbandoned,
     WorkerCrashed,
 )
+from fogactors.tasks.logs import format_fields
 
 RECENT: Final = 5
 """The number of troubles that are kept."""
@@ -86,8 +88,15 @@ class Board(Totals):
             self.overflows[event.path] = event.total
         elif _is_trouble(event):
             self.troubles[type(event)] += 1
-            # Only its first line, which says what happened: a traceback is for the log.
-            self.recent.append(Trouble(self._now(), str(event).partition("\n")[0]))
+            self.recent.append(Trouble(self._now(), _summary(event)))
+
+
+def _summary(event: object) -> str:
+    """Return an event as one line that starts with the essentials, because the terminal truncates it."""
+    fields, _ = describe(event)
+    subject, error = fields.pop("name", "") or fields.pop("actor"), fields.get("error", "").partition("\n")[0]
+    fields.pop("traceback", None)
+    return f"{type(event).__name__} {subject}: {error or format_fields(fields)}"
 
 
 def _is_trouble(event: object) -> bool:

@@ -55,7 +55,6 @@ class RoleContext:
         serve_metrics: Starts the metrics server. Injected, because only `observe` knows Prometheus.
         reconnect: The pace at which lost connections are opened again; `backoff` is that of all other restarts.
         memory: The memory of this process, shared by the executors of all its tiers.
-        urgent: Takes an event from any thread, for alarms that cannot wait because the event loop hangs.
         health: Where a role adds what probes report.
         request_stop: Asks the program to stop, as SIGTERM does; called by the command `drain`.
         broker_node: Returns the RabbitMQ node whose heartbeat this process writes, such as `rabbit@rabbitmq1`; empty:
@@ -86,7 +85,6 @@ class RoleContext:
     mailbox: int = 1000
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     now: Callable[[], datetime] = utc_now
-    urgent: Callable[[object], None] = lambda _: None
     health: Health = field(default_factory=Health)
     request_stop: Callable[[], None] = lambda: None
     broker_node: Callable[[], str] = lambda: ""

@@ -27,6 +27,7 @@ from fogactors.messages import Heartbeat
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_TOLD_S, skew_text
+from fogactors.tasks.event_log import log_event
 from fogactors.tasks.executor.run_queue import Load
 
 TURN_S: Final = 0.2
@@ -38,8 +39,8 @@ AGAIN_S: Final = 1.0
 class LoopBlocked(Struct, frozen=True, kw_only=True):
     """The event loop has not turned for `blocked_s`.
 
-    `what` names the task that holds it, `where` the file, line and function at that moment. The thread reports it at
-    once (`RoleContext.urgent`), and the loop when it turns again.
+    `what` names the task that holds it, `where` the file, line and function at that moment. The thread logs it
+    immediately; subscribers receive it when the loop resumes.
     """
 
     at: datetime
@@ -49,6 +50,7 @@ class LoopBlocked(Struct, frozen=True, kw_only=True):
     where: str
 
     level = "error"
+    logged_at_source = True
 
 
 class HeartbeatLost(Struct, frozen=True, kw_only=True):
@@ -171,7 +173,7 @@ class _Heartbeat:
                 where = f"{last.filename}:{last.lineno} in {last.name}"
             now, node = self._clock.now(), self._context.node
             alarm = LoopBlocked(at=now, node=node, blocked_s=silent_s, what=what, where=where)
-            self._context.urgent(alarm)
+            log_event(alarm)
             self._emit(alarm)
 
 

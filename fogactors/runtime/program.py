@@ -77,7 +77,6 @@ class Program:
         tiers: tuple[str, ...] | None = None,
         events: Events | None = None,
         registry: Registry = default_registry,
-        urgent: Callable[[object], None] | None = None,
         request_stop: Callable[[], None] = lambda: None,
         stop: anyio.Event | None = None,
         health: Health | None = None,
@@ -117,7 +116,7 @@ class Program:
         needs_none = CONSOLE in roles or any(ROLES[role].runs_broker for role in roles)
         wanted = None if needs_none else part_for(settings, needs or roles, tiers)
         async with _services(settings, wanted, stop, journal) as services:
-            context = role_context(settings, services, registry, urgent, request_stop, health, service)
+            context = role_context(settings, services, registry, request_stop, health, service)
             try:
                 async with ActorSystem(events=events) as system:
                     served = tiers or context.tiers.names
@@ -246,7 +245,6 @@ def role_context(
     settings: Settings,
     services: Services,
     registry: Registry = default_registry,
-    urgent: Callable[[object], None] | None = None,
     request_stop: Callable[[], None] = lambda: None,
     health: Health | None = None,
     service: ServiceRoutes | None = None,
@@ -293,7 +291,6 @@ def role_context(
         reconnect=Backoff(first_s=min(0.05, settings.bus.reconnect_max_s), max_s=settings.bus.reconnect_max_s),
         mailbox=supervision.mailbox,
         memory=MemoryBudget(memory_mb),
-        urgent=urgent or (lambda _: None),
         health=health or Health(dead_s=beat.loop_dead_s),
         request_stop=request_stop,
         cluster=cluster_config(settings),

@@ -602,13 +602,13 @@ class Service:
     async def _connect(self) -> AsyncGenerator[Link]:
         from fogactors.bus.embedded.registry import embedded_broker
         from fogactors.core import Events
-        from fogactors.messaging.log_events import log_event
         from fogactors.messaging.session import Session
         from fogactors.roles import WORK
         from fogactors.runtime.program import Program, tiers_of
         from fogactors.service.in_process import Fallback, report_unfinished
         from fogactors.store.connect import close_store, make_store
         from fogactors.tasks.client.submitter import Submitter
+        from fogactors.tasks.event_log import Log
         from fogactors.tasks.schedules.manage import ScheduleClient
 
         if is_worker_process():  # it has none of the variables `FOGACTORS_*`, because passwords are among them
@@ -623,7 +623,7 @@ class Service:
         async with AsyncExitStack() as stack:
             if is_alone:  # nobody else could run them
                 events = Events()
-                events.subscribe(log_event)
+                Log().attach(events)
                 await stack.enter_async_context(opened(self._resources))
                 program = await stack.enter_async_context(
                     Program.start(settings, WORK, registry=self.registry, service=routes, events=events)

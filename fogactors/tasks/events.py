@@ -1,7 +1,6 @@
 """The log events of tasks. `at` is the time of day in UTC.
 
-`level` is the log level, by default `info`. `str(event)` is the text of the log line, and `logger` the name of the
-standard logger that gets it if the program does not handle events itself.
+`fogactors.tasks.event_log` describes `level` and `logger`.
 """
 
 from __future__ import annotations
@@ -40,9 +39,6 @@ class TaskStarted(TaskEvent, frozen=True, kw_only=True):
 
     level = "debug"
 
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: attempt {self.attempt} started after {self.wait_s:.3g} s"
-
 
 class TaskFinished(TaskEvent, frozen=True, kw_only=True):
     """The task has ended, and its result is stored. `run_s`: seconds of the last attempt."""
@@ -51,9 +47,6 @@ class TaskFinished(TaskEvent, frozen=True, kw_only=True):
     run_s: float
 
     level = "debug"
-
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: {self.state} after {self.run_s:.3g} s"
 
 
 class TaskRetried(TaskEvent, frozen=True, kw_only=True):
@@ -68,33 +61,21 @@ class TaskRetried(TaskEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: attempt {self.attempt}: {self.error}; again in {self.delay_s:g} s"
-
 
 class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
     """The task was handed back to its queue. No attempt is counted."""
 
     why: str
 
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: handed back: {self.why}"
-
 
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):
     """The task was delivered again after it had ended, or after another delivery had come as far. Its result stays."""
-
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: delivered again after its end; the first result stays"
 
 
 class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
     """The task exceeded its time limit in a thread. The thread cannot be killed, and keeps its share until it ends."""
 
     level = "warning"
-
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: over its time limit; its thread cannot be stopped, and runs on"
 
 
 class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
@@ -103,9 +84,6 @@ class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
-
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: {self.error}; it will be delivered again"
 
 
 class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
@@ -119,9 +97,6 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: {self.crashes} workers were lost with it; it is run alone"
-
 
 class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
     """This executor does not know the task's name or signature, and offers it to others for up to `timeout_s` seconds.
@@ -134,21 +109,12 @@ class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        offered = f"such tasks are offered to other workers for up to {self.timeout_s:g} s"
-        if self.mismatch:
-            return f"{self.worker} has a different signature for {self.mismatch}; {offered}"
-        return f"{self.worker} has no handler of {self.name}; {offered}"
-
 
 class TaskRejected(TaskEvent, frozen=True, kw_only=True):
     """The task can never run: its name is unknown, its arguments are wrong, or it is too large."""
 
     reason: Reason
     error: str
-
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: refused ({self.reason}): {self.error}"
 
 
 class PermitLost(TaskEvent, frozen=True, kw_only=True):
@@ -158,10 +124,6 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        then = "its thread runs on, so at_once may be exceeded" if self.still_running else "it is stopped"
-        return f"{self.name} {self.task_id}: cannot renew its permit; {then}"
-
 
 class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
     """The store gives no permits, so tasks with a limit wait. Emitted once for each outage."""
@@ -169,9 +131,6 @@ class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
-
-    def __str__(self) -> str:
-        return f"{self.worker}: tasks with a limit wait for the store: {self.error}"
 
 
 class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
@@ -186,9 +145,6 @@ class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        return f"{self.worker}: {self.queue} has {self.ready} messages and delivers none; subscribing again"
-
 
 class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
     """An executor cannot subscribe to one of its queues, and keeps trying. Emitted once."""
@@ -199,9 +155,6 @@ class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
     level = "warning"
 
-    def __str__(self) -> str:
-        return f"{self.worker}: {self.error}"
-
 
 class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
     """A flow could not be advanced, because of the broker or the store. The reaper tries again."""
@@ -210,9 +163,6 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
-
-    def __str__(self) -> str:
-        return f"{self.worker}: flow {self.flow_id} waits for the dlq-reaper to try again: {self.error}"
 
 
 class ResultUnrecorded(WorkerEvent, frozen=True, kw_only=True):
@@ -226,11 +176,6 @@ class ResultUnrecorded(WorkerEvent, frozen=True, kw_only=True):
     error: str = ""
 
     level = "warning"
-
-    def __str__(self) -> str:
-        if self.away:
-            return f"{self.worker}: results cannot be recorded: {self.error}"
-        return f"{self.worker}: results are recorded again"
 
 
 class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
@@ -246,10 +191,6 @@ class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
 
     level = "error"
 
-    def __str__(self) -> str:
-        what = f"{self.name or 'a message'} {self.task_id}".rstrip()
-        return f"{what} of {self.origin}: given up ({self.reason}): {self.error}; it is a dead letter"
-
 
 class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
     """The reaper has stored a dead letter, of a task or of any other message."""
@@ -258,9 +199,6 @@ class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
     reason: Reason
 
     level = "debug"
-
-    def __str__(self) -> str:
-        return f"dead letter {self.dead_letter_id} ({self.reason}) is stored"
 
 
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
@@ -271,6 +209,3 @@ class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
     reason: str
     generation: int
     delay_s: float
-
-    def __str__(self) -> str:
-        return f"{self.name} {self.task_id}: published again after it was given up ({self.reason})"

@@ -1,4 +1,4 @@
-"""The format of a worker's log, also for messages that tasks log with `logging`.
+"""Formatters and a filter for the `logging` module, and the CLI's default logging configuration.
 
 Worker processes import this module when they start, so it imports little.
 """
@@ -6,8 +6,9 @@ Worker processes import this module when they start, so it imports little.
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import IO, Any, Final
+from typing import Any, Final, TextIO
 
 import msgspec
 from msgspec import Struct
@@ -39,80 +40,107 @@ def add_ids(record: logging.LogRecord) -> bool:
     It sets `message_id`, the id of the task, event or call that is handled, `correlation_id` and `trace_id`.
     They are empty outside of any handler or trace.
     """
-    record.message_id, record.correlation_id = causation_id() or "", correlation_id() or ""
-    record.trace_id = trace_id(traceparent()) or getattr(record, "trace_id", "")  # applications use this name, too
+    current = {"message_id": causation_id(), "correlation_id": correlation_id()}
+    current["trace_id"] = trace_id(traceparent()) or getattr(record, "trace_id", "")  # Applications use this name too.
+    fields = _event_fields(record) or {}
+    for name, value in current.items():
+        setattr(record, name, fields.get(name) or value or "")
     return True
 
 
-def show_logs(style: LogStyle, stream: IO[str] | None = None) -> None:
-    """Write the log messages of this process in this style, unless the program has configured logging itself.
+def configure_logging(style: LogStyle) -> None:
+    """Log to standard error, unless the application has added a handler to the root logger.
 
-    Args:
-        stream: where to; by default standard error.
+    Only the CLI and its worker processes call this function.
     """
-    root = logging.getLogger()
-    if root.handlers:
+    _set_default_level("fogactors", style.level)
+    if logging.root.handlers:
         return
-    handler = logging.StreamHandler(stream)
-    handler.addFilter(add_ids)
-    handler.setFormatter(Lines(style))
-    root.addHandler(handler)
-    root.setLevel(style.level.upper())
+    logging.basicConfig(level=style.level.upper(), handlers=[_StderrHandler(style)])
     for name in _CHATTY:
-        if logging.getLogger(name).level == logging.NOTSET:
-            logging.getLogger(name).setLevel(logging.WARNING)
+        _set_default_level(name, "warning")
+
+
+def _set_default_level(name: str, level: str) -> None:
+    if logging.getLogger(name).level == logging.NOTSET:
+        logging.getLogger(name).setLevel(level.upper())
 
 
 def log_style() -> LogStyle | None:
-    """Return the style that `show_logs` has set, for a worker process; `None`: the program has configured logging."""
-    formatters = (handler.formatter for handler in logging.getLogger().handlers)
-    return next((each.style for each in formatters if isinstance(each, Lines)), None)
+    """Return the style for worker processes, or `None` if the application configures logging."""
+    return next((each.style for each in logging.root.handlers if isinstance(each, _StderrHandler)), None)
 
 
-class Lines(logging.Formatter):
-    """The formatter of all lines: log records and log events."""
-
+class _StderrHandler(logging.StreamHandler[TextIO]):
     def __init__(self, style: LogStyle) -> None:
         super().__init__()
         self.style = style
+        self.addFilter(add_ids)
+        self.setFormatter((JsonFormatter if style.json else TextFormatter)(common=style.common))
+
+
+class _FieldFormatter(logging.Formatter):
+    def __init__(self, *, common: Mapping[str, str] | None = None) -> None:
+        super().__init__()
+        self._common = common or {}
+
+    def _parts(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
+        """Return the event name of a record and its fields, including `extra` values and the traceback."""
+        if (fields := _event_fields(record)) is not None:
+            event, fields = vars(record)["event"], dict(fields)
+        else:
+            event, fields = _RECORD, {"logger": record.name, "message": _plain(record.getMessage())}
+            fields |= {
+                key: _plain(value) for key, value in vars(record).items() if key not in _NO_EXTRA and value != ""
+            }
+        exception = record.exc_text or (record.exc_info and self.formatException(record.exc_info))
+        if trace := "\n".join(filter(None, (exception, record.stack_info))):
+            fields["traceback"] = _plain(trace)
+        return event, fields
+
+
+class JsonFormatter(_FieldFormatter):
+    """A formatter that renders a record as one line of JSON: `ts`, `level`, `event`, and the record's fields.
+
+    Args:
+        common: Fields to add to every line.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return a record as a line. Its `extra` values and its traceback become fields."""
-        message, trace = record.getMessage(), list[str]()
-        if record.msg is WITH_TRACEBACK and isinstance(record.args, tuple):
-            message, more = map(str, record.args)
-            trace = [more.lstrip()] if more else []
-        fields = {"logger": record.name, "message": _plain(message)}
-        fields |= {name: _plain(value) for name, value in vars(record).items() if name not in _NO_EXTRA and value != ""}
-        if record.exc_info:
-            trace.append(self.formatException(record.exc_info))
-        if record.stack_info:
-            trace.append(record.stack_info)
-        if trace:
-            fields["traceback"] = _plain("\n".join(trace))
-        return self.line(record.levelname.lower(), _RECORD, fields)
+        event, fields = self._parts(record)
+        head = {"ts": datetime.fromtimestamp(record.created, UTC), "level": record.levelname.lower(), "event": event}
+        return printable_json(msgspec.json.encode({**head, **self._common, **fields}, enc_hook=str).decode())
 
-    def line(self, level: str, event: str, fields: dict[str, Any]) -> str:
-        """Return an event with its fields as one line.
 
-        In text a `traceback` stands on lines of its own, and a record begins with its `logger` and `message`.
-        """
-        now, common = datetime.now(UTC), self.style.common
-        if self.style.json:
-            row = {"ts": now, "level": level, "event": event, **common, **fields}
-            return printable_json(msgspec.json.encode(row, enc_hook=str).decode())
-        trace = fields.pop("traceback", "")
+class TextFormatter(_FieldFormatter):
+    """A formatter that renders a record as one line of text, followed by its traceback.
+
+    Args:
+        common: Fields to omit, because they are the same on every line.
+    """
+
+    def format(self, record: logging.LogRecord) -> str:
+        event, fields = self._parts(record)
+        trace = printable(fields.pop("traceback", ""), keep="\n\t")
         head = f"{fields.pop('logger')} {_quoted(fields.pop('message'))}" if event == _RECORD else event
-        facts = " ".join(f"{name}={_quoted(value)}" for name, value in fields.items() if name not in common)
-        line = f"{now.astimezone():%H:%M:%S.%f}"[:-3] + f" {level:<7} {head} {facts}"
-        return "\n".join((line.rstrip(), printable(trace, keep="\n\t"))).rstrip()
+        tail = format_fields({name: value for name, value in fields.items() if name not in self._common})
+        time = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03}"
+        line = f"{time} {record.levelname.lower():<7} {head} {tail}"
+        return f"{line.rstrip()}\n{trace}".rstrip()
 
 
-WITH_TRACEBACK: Final = "%s%s"
-"""The format of records whose second argument is empty or a traceback, which begins with a line break."""
+def format_fields(fields: Mapping[str, object]) -> str:
+    """Return `name=value` pairs, escaped so that a value cannot forge a field or a line."""
+    return " ".join(f"{name}={_quoted(value)}" for name, value in fields.items())
+
+
+def _event_fields(record: logging.LogRecord) -> dict[str, Any] | None:
+    """Return the fields of a telemetry event's record, or `None` for any other record."""
+    return getattr(record, "fields", None) if record.name.startswith("fogactors.") else None
+
 
 _RECORD: Final = "LogRecord"
-"""The event name of lines that come from log records."""
+"""The event name of records that are not telemetry events."""
 
 _OWN: Final = ("asctime", "event", "level", "logger", "message", "traceback", "ts")
 _NO_EXTRA: Final = {*vars(logging.makeLogRecord({})), *_OWN}

@@ -22,7 +22,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
@@ -41,6 +41,7 @@ from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.deadletter import DlqConfig
+from fogactors.tasks.event_log import Log
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
@@ -72,8 +73,7 @@ TIERS: Final = (
 @dataclass(frozen=True, slots=True)
 class Fog:
     """A system that runs. `submit` is the submitter's; `recorder` has every event since the start. `dead_letters` are
-    those that the reaper has parked. `clock` is the system's. `url`: for an `EventBus` on its broker.
-    `urgent`: alarms that came while the event loop hung."""
+    those that the reaper has parked. `clock` is the system's. `url`: for an `EventBus` on its broker."""
 
     actors: ActorSystem
     broker: MemoryBroker
@@ -89,7 +89,6 @@ class Fog:
     url: str
     scheduler: Scheduler
     _runs: list[RunSubmitted]
-    urgent: list[object] = field(default_factory=list[object])
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         return await self.submitter.submit(task, *args, **kwargs)
@@ -240,7 +239,8 @@ async def fog(
     unknown = [role for role in roles if role not in ROLES]
     if unknown:
         raise ValueError(f"there is no role {unknown[0]!r}; there are: {', '.join(ROLES)}")
-    events, urgent = Events(), list[object]()
+    events = Events()
+    Log().attach(events)
     # Nobody else can know a name that this process does not: a mistyped one fails at once.
     alone = {"unknown_for_s": 0.0}
     settings: dict[str, Any] = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, **alone} | executor
@@ -280,7 +280,6 @@ async def fog(
             intensity=intensity,
             backoff=Backoff(first_s=0.05, max_s=0.2),
             now=clock.now,
-            urgent=urgent.append,
             timings=timings,
         )
         bus = MemoryBus(broker, name="submitter")
@@ -321,7 +320,6 @@ async def fog(
                 url,
                 scheduler,
                 runs,
-                urgent,
             )
     # Outside of all that runs, and only where the test itself came to its end: the first error is the one to see.
     if unused := failures.unused():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -17,7 +16,6 @@ from fogactors.core import ActorExited, ActorStarted, ActorSystem, Events
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter
 from fogactors.messaging import Event, EventBus, EventDeadLettered, EventGroupFull, EventRetried, embedded_broker
-from fogactors.messaging.log_events import log_event
 from fogactors.tasks.deadletter import replay_of
 from fogactors.testing import EventRecorder
 from fogactors.wire import Binding, Policy, Queue, Topology, decode
@@ -450,20 +448,6 @@ async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open
 
 
 # -- what is told
-
-
-def test_failures_are_logged_by_default(caplog: pytest.LogCaptureFixture):
-    facts = {"at": None, "queue": "events.a.x", "event_id": "e-1", "event_type": "x.y.z"}
-    with caplog.at_level(logging.INFO, logger="fogactors.events"):
-        log_event(EventRetried(**facts, attempt=2, error="ValueError: no", delay_s=4))  # pyright: ignore
-        log_event(EventDeadLettered(**facts, reason="failed", error="ValueError: no", kept=True, traceback="Trace\n"))  # pyright: ignore
-        log_event(EventGroupFull(at=facts["at"], queue="events.a.x", ready=7, total=1))  # pyright: ignore
-        log_event(object())
-    assert [(each.levelname, each.getMessage()) for each in caplog.records] == [
-        ("WARNING", "event x.y.z e-1 of events.a.x: attempt 2: ValueError: no; again in 4 s"),
-        ("ERROR", "event x.y.z e-1 of events.a.x: given up (failed): ValueError: no; it is a dead letter\nTrace"),
-        ("WARNING", "events.a.x: 7 events wait, the oldest are dropped"),
-    ]
 
 
 @pytest.mark.asyncio

@@ -255,4 +255,4 @@ async def test_what_a_handler_raises_is_logged_with_its_traceback(way: Any, capl
         with suppress(FogError):
             await send(1)
         await eventually(lambda: len(caplog.messages) > 0, "the failure is logged")
-    assert [each.count("in fails") for each in caplog.messages] == [1]
+    assert [each.exc_text.count("in fails") for each in caplog.records] == [1]

@@ -450,11 +450,8 @@ async def test_failures_are_logged_without_a_subscriber_of_log_events(
             handle = await queue.submit("t", max_retries=1)
             await handle.outcome(timeout=DEADLINE_S)
         told = [each for each in caplog.records if each.name == "fogactors.tasks"]
-        assert all(each.getMessage().endswith("\nValueError: no luck") for each in told)  # the traceback's last line
-        assert [(each.levelname, each.getMessage().partition("\n")[0]) for each in told] == [
-            ("WARNING", f"t {handle}: attempt 1: ValueError: no luck; again in 1 s"),
-            (
-                "ERROR",
-                f"t {handle} of {work_queue(queue.name)}: given up (failed): ValueError: no luck; it is a dead letter",
-            ),
+        assert all(each.exc_text.endswith("\nValueError: no luck") for each in told)
+        assert [(each.levelname, each.event, each.fields["message_id"]) for each in told] == [
+            ("WARNING", "TaskRetried", str(handle)),
+            ("ERROR", "TaskDeadLettered", str(handle)),
         ]

@@ -59,20 +59,23 @@ def test_actors(board):
         board.count(MailboxOverflow(path="a/b", at=5.0, policy="reject", total=total))
     assert (board.restarts, board.troubles) == (1, {ActorExited: 1, SupervisorPaused: 1})
     assert board.overflows == {"a/b": 4}
-    assert [each.text for each in board.recent] == ["a/b failed: ValueError: x", "a: b is tried again in 1.5 s"]
+    assert [each.text for each in board.recent] == [
+        "ActorExited a/b: ValueError: x",
+        "SupervisorPaused a: child=b delay_s=1.5 pauses=1",
+    ]
 
 
 def test_a_store_that_is_unavailable_is_trouble_and_one_that_recovers_is_none(board):
     away = ResultUnrecorded(at=AT, worker="n/light", away=True, error="silent")
     board.count(away)
     board.count(replace(away, away=False))
-    assert [each.text for each in board.recent] == ["n/light: results cannot be recorded: silent"]
+    assert [each.text.partition(" ")[2] for each in board.recent] == ["n/light: silent"]
 
 
 def test_troubles_are_bounded_and_of_one_line(board):
     for number in range(RECENT + 3):
         board.count(WorkerCrashed(**FACTS, error=f"{number}\nTraceback"))
-    assert [each.text for each in board.recent] == [f"t s-1: {number}" for number in range(3, RECENT + 3)]
+    assert [each.text for each in board.recent] == [f"WorkerCrashed t: {number}" for number in range(3, RECENT + 3)]
 
 
 def test_unknown_events_pass(board):

@@ -80,7 +80,7 @@ def test_view():
     assert "ended: 1 failed" in text
     assert "1 worker crashes" in text
     assert "restarting" in text
-    assert "t s-1: was ended by SIGKILL" in text
+    assert "WorkerCrashed t: was ended by SIGKILL" in text
 
 
 @pytest.mark.parametrize("width", [80, 120])
@@ -88,7 +88,7 @@ def test_view_fits(width):
     board = Board()
     board.count(WorkerCrashed(**FACTS, error="a long reason " * 20))
     text = text_of(live_view(snapshot(), board, Progress(1, 3, 0)), width)
-    assert re.search(r"^\d\d:\d\d:\d\d  t s-1: a long reason", text, re.MULTILINE)
+    assert re.search(r"^\d\d:\d\d:\d\d  WorkerCrashed t: a long reason", text, re.MULTILINE)
     assert (text.index("trouble") < text.index("actor")) == (width == 80), "a low terminal cuts the tree first"
     lines = text.splitlines()
     assert max(map(len, lines)) <= width

@@ -3,17 +3,20 @@
 import io
 import json
 import logging
-from contextlib import contextmanager
+import subprocess
+import sys
+from contextlib import contextmanager, redirect_stderr
 from datetime import UTC, datetime
 
 import pytest
 
-from fogactors import EventBus, RPCClient, RPCServer
+from fogactors import EventBus, RPCClient, RPCServer, Service
 from fogactors.core import ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused, BusUnavailable
-from fogactors.messaging.log_events import EventDeadLettered, log_event
-from fogactors.observe.log import Log
+from fogactors.messaging.log_events import EventDeadLettered
+from fogactors.observe.log import Log, log_to_stderr
 from fogactors.roles.heartbeat import LoopBlocked
+from fogactors.tasks.event_log import log_event
 from fogactors.tasks.events import TaskFinished
 from fogactors.tasks.logs import add_ids
 from fogactors.tasks.tracing import correlated
@@ -29,40 +32,111 @@ def stream():
     return io.StringIO()
 
 
-def test_an_outage_is_a_line_a_minute_and_one_that_says_how_long_it_was(stream):
-    log, link = Log("warning", "json", stream=stream), "a/link"
-    log.write(ActorExited(path=link, at=0.0, incarnation=1, exit=Exit("failed", BusUnavailable("reset"))))
+def logged(*emitted: object) -> None:
+    events = Events()
+    Log().attach(events)
+    for event in emitted:
+        events.emit(event)
+
+
+def lost(at: float, path: str = "a/link") -> ActorExited:
+    return ActorExited(path=path, at=at, incarnation=1, exit=Exit("failed", BusUnavailable("reset")))
+
+
+def started(at: float, path: str = "a/link") -> ActorStarted:
+    return ActorStarted(path=path, at=at, incarnation=2, duration_s=0.1)
+
+
+def test_outage_is_logged_once_a_minute_and_on_recovery(caplog):
+    events: list[object] = [lost(0)]
     for second in range(1, 101):
-        log.write(RestartFailed(path=link, at=float(second), incarnation=1, error=BusUnavailable("refused")))
-        log.write(SupervisorPaused(path="a", at=float(second), child="link", delay_s=0.25, pauses=second))
-    log.write(RestartFailed(path=link, at=101.0, incarnation=1, error=AccessRefused("wrong password")))
-    log.write(ActorStarted(path=link, at=130.0, incarnation=2, duration_s=0.1))
-    log.write(ActorStarted(path="a/other", at=130.0, incarnation=2, duration_s=0.1))
-    assert [(line["event"], line.get("away_s")) for line in lines(stream)] == [
+        events.append(RestartFailed(path="a/link", at=second, incarnation=1, error=BusUnavailable("refused")))
+        events.append(SupervisorPaused(path="a", at=second, child="link", delay_s=0.25, pauses=second))
+    events.append(RestartFailed(path="a/link", at=101.0, incarnation=1, error=AccessRefused("wrong password")))
+    logged(*events, started(130), started(130, "a/other"))
+    assert [(each.event, each.fields.get("downtime_s")) for each in caplog.records] == [
         ("ActorExited", None),
-        ("RestartFailed", 1.0),
         ("SupervisorPaused", None),
-        ("RestartFailed", 61.0),
+        ("RestartFailed", 60.0),
         ("RestartFailed", 101.0),
         ("ActorStarted", 130.0),
     ]
 
 
-def test_an_alarm_is_written_at_once_and_not_again_when_the_loop_hears_of_it(stream):
-    log, events = Log("info", "json", stream=stream), Events()
-    log.attach(events)
-    alarms = [LoopBlocked(at=datetime.now(UTC), node="here", blocked_s=30.0, what="task a", where="") for _ in range(2)]
-    log.write_urgent(alarms[0])
-    assert [line["level"] for line in lines(stream)] == ["error"]
-    events.emit(alarms[0])
-    assert len(lines(stream)) == 1
-    events.emit(alarms[1])
-    assert len(lines(stream)) == 2
+def test_flapping_connection_is_logged_once_a_minute(caplog):
+    logged(*(event for second in range(0, 62, 2) for event in (lost(second), started(second + 1))))
+    assert [each.event for each in caplog.records] == ["ActorExited", "ActorStarted"] * 2
+    assert caplog.records[2].fields["suppressed"] == 29
+
+
+def test_every_crash_of_an_actor_is_logged(caplog):
+    logged(lost(0, "till"), started(1, "till"), lost(2, "till"))
+    assert [each.event for each in caplog.records] == ["ActorExited", "ActorStarted", "ActorExited"]
+
+
+def test_only_application_errors_have_exc_info(caplog):
+    bug = ValueError("a bug")
+    logged(ActorExited(path="till", at=0, incarnation=1, exit=Exit("failed", bug)), lost(0))
+    assert [each.exc_info and each.exc_info[1] for each in caplog.records] == [bug, None]
+
+
+def test_closed_stderr_does_not_detach_the_log(stream, caplog):
+    with cli_logging(stream, "json"):
+        logging.root.handlers.insert(0, caplog.handler)
+        stream.close()
+        logged(lost(0), started(1))
+    assert [each.event for each in caplog.records] == ["ActorExited", "ActorStarted"]
+
+
+DICT_CONFIG = """
+import logging.config
+from fogactors import Service
+from fogactors.cli import serve
+
+logging.config.dictConfig({
+    "version": 1,
+    "formatters": {"json": {"()": "fogactors.tasks.logs.JsonFormatter"}},
+    "handlers": {"out": {"class": "logging.StreamHandler", "formatter": "json", "stream": "ext://sys.stdout"}},
+    "root": {"handlers": ["out"], "level": "ERROR"},
+})
+shop = Service("shop", url="memory://")
+
+@shop.task
+async def charge() -> None:
+    raise ValueError("declined")
+
+shop.blocking.submit(charge).outcome(timeout=30)
+"""
+
+
+def test_dict_config_receives_a_task_failure_once(tmp_path):
+    (tmp_path / "shop.py").write_text(DICT_CONFIG)
+    done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert done.stderr == ""
+    line = json.loads(done.stdout)
+    assert (line["event"], line["error"]) == ("TaskDeadLettered", "ValueError: declined")
+
+
+@pytest.mark.asyncio
+async def test_task_failure_in_the_test_kit_is_logged_once(caplog, ids):
+    shop = Service("shop")
+
+    @shop.task
+    async def charge() -> None:
+        raise ValueError("declined")
+
+    async with shop.testing() as fog:
+        handle = await charge.submit()
+        await fog.dead_letters.wait_for(task=charge)
+    [record] = caplog.records
+    assert (record.name, record.event, record.message_id) == ("fogactors.tasks", "TaskDeadLettered", handle.id)
+    assert (record.exc_info[1].type, record.exc_info[1].detail) == ("ValueError", "declined")
 
 
 def test_a_value_from_outside_forges_neither_another_value_nor_a_line(stream):
     blocked = LoopBlocked(at=datetime.now(UTC), node="here", blocked_s=30.0, what='a" level="info', where="b\x1b[2J\r")
-    Log("info", "text", stream=stream).write(blocked)
+    with cli_logging(stream, "text"):
+        log_event(blocked)
     [line] = stream.getvalue().split("\n")[:-1]
     assert line.endswith(r"""what="a\" level=\"info" where=b\x1b[2J\r""")
 
@@ -75,9 +149,8 @@ def test_an_error_of_the_users_own_has_its_traceback(stream):
         try:
             buggy()
         except KeyError as error:
-            Log("warning", form, stream=stream).write(
-                ActorExited(path="shop/till", at=0.0, incarnation=1, exit=Exit("failed", error))
-            )
+            with cli_logging(stream, form):
+                logged(ActorExited(path="shop/till", at=0.0, incarnation=1, exit=Exit("failed", error)))
     first, *rest = stream.getvalue().splitlines()
     assert "in buggy" in json.loads(first)["traceback"]
     assert rest[0].endswith("""error="KeyError: 'price'\"""")
@@ -85,35 +158,42 @@ def test_an_error_of_the_users_own_has_its_traceback(stream):
 
 
 @contextmanager
-def unconfigured():
-    """Give the body the root logger of a program that has not configured logging."""
+def cli_logging(stream, line_format, *application_handlers):
+    """Configure logging as the CLI does, with `stream` as standard error."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
-    root.handlers.clear()  # pytest's own
+    root.handlers[:] = application_handlers
     try:
-        yield root
+        with redirect_stderr(stream):
+            log_to_stderr("info", line_format, node="here", role="worker")
+            yield
     finally:
         root.handlers[:] = handlers
         root.setLevel(level)
 
 
 def test_what_user_code_logs_is_a_line_with_the_ids_of_its_task(stream):
-    with unconfigured():
-        Log("info", "json", role="worker", stream=stream).show_logs()
+    with cli_logging(stream, "json"):
         logging.getLogger("shop").debug("hidden")
         logging.getLogger("shop").info("open")
         with correlated("c-1", "m-1"):
             logging.getLogger("shop").warning("%d left\nof 3", 2, extra={"price": 1.5, "level": "forged"})
     first, second = lines(stream)
     del first["ts"], second["ts"]
-    assert first == {"level": "info", "event": "LogRecord", "logger": "shop", "message": "open", "role": "worker"}
+    assert first == {
+        "level": "info",
+        "event": "LogRecord",
+        "logger": "shop",
+        "message": "open",
+        "node": "here",
+        "role": "worker",
+    }
     ids = {"message_id": "m-1", "correlation_id": "c-1"}
     assert second == first | ids | {"level": "warning", "message": "2 left\nof 3", "price": 1.5}
 
 
 def test_the_traceback_of_a_failed_event_handler_stands_on_lines_of_its_own(stream):
-    with unconfigured():
-        Log("info", "text", stream=stream).show_logs()
+    with cli_logging(stream, "text"):
         fields = {"at": datetime.now(UTC), "queue": "q", "event_id": "e-1", "event_type": "a.b"}
         trace = "Traceback (most recent call last):\nKeyError: 'x'\n"
         log_event(EventDeadLettered(**fields, reason="failed", error="KeyError: 'x'", kept=True, traceback=trace))
@@ -123,8 +203,7 @@ def test_the_traceback_of_a_failed_event_handler_stands_on_lines_of_its_own(stre
 
 
 def test_what_user_code_logs_as_text_forges_no_line_and_has_its_traceback(stream):
-    with unconfigured():
-        Log("info", "text", stream=stream).show_logs()
+    with cli_logging(stream, "text"):
         try:
             raise KeyError("price")
         except KeyError:
@@ -134,13 +213,10 @@ def test_what_user_code_logs_as_text_forges_no_line_and_has_its_traceback(stream
     assert (trace[0], trace[-1]) == ("Traceback (most recent call last):", "KeyError: 'price'")
 
 
-def test_a_program_that_has_configured_logging_keeps_it(stream):
-    with unconfigured() as root:
-        own = logging.NullHandler()
-        root.addHandler(own)
-        Log("debug", "json", stream=stream).show_logs()
-        logging.getLogger("shop").error("x")
-        assert (root.handlers, stream.getvalue()) == ([own], "")
+def test_a_program_that_has_configured_logging_keeps_it(stream, caplog):
+    with cli_logging(stream, "json", caplog.handler):
+        logged(lost(0))
+    assert ([each.event for each in caplog.records], stream.getvalue()) == (["ActorExited"], "")
 
 
 @pytest.fixture
@@ -194,4 +270,4 @@ def test_a_program_without_a_worker_hears_of_its_tasks_by_the_level_of_its_logge
     assert caplog.messages == []
     caplog.set_level("DEBUG", "fogactors.tasks")
     log_event(ended)
-    assert caplog.messages == ["charge s-1: succeeded after 0.25 s"]
+    assert [each.fields["run_s"] for each in caplog.records] == [0.25]

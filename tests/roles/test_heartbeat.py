@@ -185,31 +185,30 @@ async def test_a_second_of_blocking_code_stops_neither_heartbeats_nor_connection
         await (await system.submit(freeze, 1.0)).result(5)
         assert len(during(watched.beats)) >= 3
         assert max(beat.lag_s for beat in during(watched.beats)) > 0.2
-        assert not system.urgent
+        assert not system.recorder.of(LoopBlocked)
         assert not system.recorder.of(ActorExited)
         await (await system.submit(freeze, 0)).result(5)
 
 
-async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task():
+async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task(caplog):
     async with fog(loop_blocked_s=1) as (system, _):
         handle = await system.submit(freeze, 2)
         await handle.result(5)
-        [alarm] = system.urgent
-        assert isinstance(alarm, LoopBlocked)
-        assert spans[0][0] < alarm.at < spans[0][1]
+        alarm = await system.recorder.wait_for(LoopBlocked)
+        [record] = [each for each in caplog.records if each.event == "LoopBlocked"]
+        assert spans[0][0].timestamp() < record.created < spans[0][1].timestamp()
         assert alarm.what == f"task {freeze.name} {handle.id}"
         assert "test_heartbeat.py" in alarm.where
         assert "in freeze" in alarm.where
         assert alarm.blocked_s >= 1
-        assert await system.recorder.wait_for(LoopBlocked) == alarm
         assert not system.recorder.of(ActorExited)
 
 
-async def test_each_block_of_the_loop_is_reported_once():
+async def test_each_block_of_the_loop_is_reported_once(caplog):
     async with fog(loop_blocked_s=1) as (system, watched):
         for n in (1, 2):
             await (await system.submit(freeze, 2)).result(5)
-            assert len(system.urgent) == n
+            assert [each.event for each in caplog.records].count("LoopBlocked") == n
             count = len(watched.beats)
             await eventually(lambda count=count: len(watched.beats) > count + 3, "the thread has seen the loop turn")
 

@@ -117,8 +117,8 @@ async def test_what_a_task_raises_is_in_the_log_with_its_traceback(caplog):
         handle = await attempts.submit()
         await handle.result(timeout=10)
     (record,) = (each for each in caplog.records if each.name == "fogactors.tasks")
-    assert "ConnectionError: not yet; again in" in record.message
-    assert 'raise ConnectionError("not yet")' in record.message
+    assert (record.event, record.fields["error"]) == ("TaskRetried", "ConnectionError: not yet")
+    assert 'raise ConnectionError("not yet")' in record.exc_text
 
 
 async def test_the_error_of_a_failed_task_has_the_traceback_of_its_function():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -35,6 +34,7 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.context import step_decoder
+from fogactors.tasks.event_log import log_event
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
@@ -61,8 +61,6 @@ CLOCK_S: Final = 30.0
 """How often the store's clock is read."""
 CLOCK_WAIT_S: Final = 1.0
 """The deadline for the first reading, before anything is submitted."""
-
-_log: Final = logging.getLogger("fogactors.tasks")
 
 
 class Submitter:
@@ -117,9 +115,7 @@ class Submitter:
         self._history = HistoryWriter(store) if history else None
         self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, scope, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
-        self._advancer = Advancer(
-            bus, store, self._now, result_ttl_s, "submitter", _log.warning, self._history, timings
-        )
+        self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._number = itertools.count(1)
         self._waiting: dict[str, set[anyio.Event]] = {}
         self._waits: set[anyio.CancelScope] = set()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from fogactors.calls import error_info, release_locals
 from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
-from fogactors.tasks.logs import show_logs
+from fogactors.tasks.logs import configure_logging
 from fogactors.tasks.process.frames import (
     HEADER,
     ChildReady,
@@ -156,7 +156,7 @@ def _answer(command: Command) -> Reply:
             if command.pythonpath is not None:
                 os.environ["PYTHONPATH"] = command.pythonpath
             if command.log is not None:
-                show_logs(command.log)
+                configure_logging(command.log)
             return ChildReady()
 
 

@@ -34,7 +34,7 @@ QUEUED_S: Final = 3600
 """Seconds that a run may spend in queues before it is presumed lost."""
 
 
-# -- log events; `level`, `logger` and `str(event)` are as in `fogactors.tasks.events`
+# -- log events; `fogactors.tasks.event_log` describes `level` and `logger`
 
 
 class ScheduleEvent(Struct, frozen=True, kw_only=True):
@@ -53,9 +53,6 @@ class ScheduleChanged(ScheduleEvent, frozen=True, kw_only=True):
 
     level = "info"
 
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: {self.change}"
-
 
 class RunSubmitted(ScheduleEvent, frozen=True, kw_only=True):
     """The broker has confirmed the task of a run."""
@@ -65,9 +62,6 @@ class RunSubmitted(ScheduleEvent, frozen=True, kw_only=True):
 
     level = "debug"
 
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: submitted {self.task_id}"
-
 
 class RunsMissed(ScheduleEvent, frozen=True, kw_only=True):
     """No worker submitted runs `since` a due time. `dropped` due times get no run, `kept` ones get theirs now."""
@@ -76,9 +70,6 @@ class RunsMissed(ScheduleEvent, frozen=True, kw_only=True):
     dropped: int
     kept: int
 
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: no run since {self.since}; {self.dropped} dropped, {self.kept} due now"
-
 
 class RunsSkipped(ScheduleEvent, frozen=True, kw_only=True):
     """Due times get no run, because the run `task_id` is unfinished."""
@@ -86,17 +77,11 @@ class RunsSkipped(ScheduleEvent, frozen=True, kw_only=True):
     dropped: int
     task_id: str
 
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: {self.dropped} skipped, because {self.task_id} has not ended"
-
 
 class RunReplaced(ScheduleEvent, frozen=True, kw_only=True):
     """An unfinished run is cancelled, because the next one is due."""
 
     task_id: str
-
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: {self.task_id} is cancelled, because the next run is due"
 
 
 class RunLost(ScheduleEvent, frozen=True, kw_only=True):
@@ -104,17 +89,11 @@ class RunLost(ScheduleEvent, frozen=True, kw_only=True):
 
     task_id: str
 
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: {self.task_id} has no result; later runs no longer wait for it"
-
 
 class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
     """A worker cannot submit runs, and keeps trying. `schedule` is `<service>/*` if that concerns all of them."""
 
     error: str
-
-    def __str__(self) -> str:
-        return f"schedule {self.schedule}: cannot submit runs: {self.error}"
 
 
 # -- rules

@@ -1,0 +1,170 @@
+"""The conversion of telemetry events to records of the standard `logging` module.
+
+An event is a `Struct` or a dataclass. These optional class attributes control how it is logged:
+
+- `level`: `debug`, `info` (the default), `warning` or `error`.
+- `logger`: the name of the logger, by default `fogactors.actors`.
+- `logged_at_source`: the emitter calls `log_event` itself, so `Log` skips the event.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final
+
+from msgspec import Struct
+
+from fogactors.calls import brief, error_info
+from fogactors.core import ActorEvent, ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
+from fogactors.errors import RemoteError
+from fogactors.tasks.logs import format_fields
+from fogactors.tasks.tracing import trace_id, traced
+from fogactors.text import printable
+
+REPEAT_S: Final = 60.0
+"""The minimum interval between two warnings about the same failure of an actor."""
+
+_ACTORS: Final = "fogactors.actors"
+_LEVELS: Final = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()}
+_FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "message_id", "request_id": "message_id"}
+
+# Loggers are created on first use, because `dictConfig` disables those that already exist by default.
+_get_logger: Final = cache(logging.getLogger)
+
+
+def log_event(event: object) -> None:
+    """Log an event if its level is enabled. This function is thread-safe."""
+    logger, level = _get_logger(getattr(event, "logger", _ACTORS)), _LEVELS[getattr(event, "level", "info")]
+    if logger.isEnabledFor(level):
+        _log(logger, level, event)
+
+
+@dataclasses.dataclass(slots=True)
+class _Outage:
+    """The recent failures of an actor."""
+
+    since: float | None = None
+    warned_at: float = -math.inf
+    warned_error: type | None = None
+    suppressed: int = 0
+
+
+class Log:
+    """A subscriber that logs the events of an actor system.
+
+    An outage causes a warning when it starts, once a minute, when the type of error changes, and on recovery. Other
+    failed restarts, and repeated losses of a flapping connection, are logged at debug level.
+
+    Args:
+        is_connected: Returns whether the connection that the actors depend on is open. While it is not, their failures
+            are only a consequence, and are logged at debug level.
+    """
+
+    def __init__(self, is_connected: Callable[[], bool] = lambda: True) -> None:
+        self._is_connected = is_connected
+        self._outages: dict[str, _Outage] = {}
+
+    def attach(self, events: Events, *, exclude: tuple[type, ...] = ()) -> Callable[[], None]:
+        """Log all future events.
+
+        Args:
+            events: The source of the events.
+            exclude: Event types that are not logged.
+
+        Returns:
+            A function that detaches the log.
+        """
+        return events.subscribe(self._on_event, lambda kind: not (kind in exclude or hasattr(kind, "logged_at_source")))
+
+    def _on_event(self, event: object) -> None:
+        if not isinstance(event, ActorEvent):
+            log_event(event)
+            return
+        is_link = event.path.endswith("/link")
+        level, extra = self._classify(event, is_link)
+        logger = _get_logger("fogactors.connection" if is_link else _ACTORS)
+        if logger.isEnabledFor(level):
+            _log(logger, level, event, **extra)
+
+    def _classify(self, event: ActorEvent, is_link: bool) -> tuple[int, dict[str, float]]:
+        """Update the actor's outage, and return the event's level and additional fields."""
+        match event:
+            case ActorExited(exit=Exit(is_failure=True, error=error)) | RestartFailed(error=error):
+                return self._failed(event, type(error)) if is_link or self._is_connected() else (logging.DEBUG, {})
+            case ActorStarted() if (outage := self._outages.pop(event.path, None)) and outage.since is not None:
+                if is_link:  # The last warning is remembered, because a connection may flap.
+                    self._outages[event.path] = dataclasses.replace(outage, since=None)
+                level = logging.WARNING if outage.warned_at >= outage.since else logging.DEBUG
+                return level, {"downtime_s": round(event.at - outage.since, 1)}
+            case SupervisorPaused() if event.pauses > 1 or not self._is_connected():
+                return logging.DEBUG, {}
+            case _:
+                return _LEVELS[getattr(event, "level", "info")], {}
+
+    def _failed(self, event: ActorEvent, error: type) -> tuple[int, dict[str, float]]:
+        outage = self._outages.setdefault(event.path, _Outage())
+        if outage.since is None:
+            outage.since = event.at
+        if error is outage.warned_error and event.at - outage.warned_at < REPEAT_S:
+            outage.suppressed += 1
+            return logging.DEBUG, {}
+        self._outages[event.path] = _Outage(outage.since, event.at, error)
+        extra = {"downtime_s": round(event.at - outage.since, 1), "suppressed": outage.suppressed}
+        return logging.WARNING, {name: value for name, value in extra.items() if value}
+
+
+def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> None:
+    """Create the record of an event and pass it to the logger's handlers."""
+    name, (fields, error) = type(event).__name__, describe(event)
+    trace = fields.pop("traceback", None)
+    fields |= extra
+    # Record factories and filters look for the trace in the context. A handler that raises must neither detach the log
+    # nor stop the emitter, and there is nowhere left to report it.
+    with traced(getattr(event, "traceparent", None)), suppress(Exception):
+        record = logger.makeRecord(logger.name, level, __file__, 0, f"{name} %s", (format_fields(fields),), None)
+        record.event, record.fields = name, fields
+        if error is not None and trace:
+            record.exc_info = (type(error), error, error.__traceback__)
+            record.exc_text = printable(trace.rstrip(), keep="\n\t")  # Formatters use this instead of `exc_info`.
+        logger.handle(record)
+
+
+def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
+    """Return the fields of an event under their names in the log, and its exception, if any.
+
+    The event's time is omitted, because events use different clocks. A handler's failure is available only as text,
+    possibly from another process, and is returned as a `RemoteError`.
+    """
+    if isinstance(event, Struct):
+        names = event.__struct_fields__
+    elif dataclasses.is_dataclass(event):
+        names = tuple(field.name for field in dataclasses.fields(event))
+    else:
+        return {"detail": repr(event)}, None
+    fields: dict[str, Any] = {}
+    error = None
+    for name in names:
+        value = getattr(event, name)
+        if isinstance(value, Exit):
+            fields["exit"] = value.kind
+            name, value = "error", value.error
+        if isinstance(value, BaseException):
+            error, info = value, error_info(value)
+            fields["traceback"], value = info.traceback, brief(info)
+        elif isinstance(value, float):
+            value = round(value, 4)
+        elif name == "traceparent":
+            name, value = "trace_id", trace_id(value)
+        elif name == "path" and isinstance(event, ActorEvent):
+            name = "actor"
+        if value is not None and name != "at":
+            fields[_FIELD_NAMES.get(name, name)] = value
+    if error is None and "traceback" in fields:
+        kind, _, detail = fields.get("error", "").partition(": ")
+        error = RemoteError(kind, detail, traceback=fields["traceback"])
+    return fields, error
