@@ -17,8 +17,6 @@ import anyio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.bus.amqp import AmqpBus
-from fogactors.bus.amqp.forwarding import ForwardingBus
 from fogactors.bus.base import Delivery, Message
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.client import MemoryBus
@@ -34,6 +32,7 @@ from fogactors.store.schedules import Schedule
 from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
 if TYPE_CHECKING:
+    from fogactors.bus.admin import BrokerAdmin
     from fogactors.bus.embedded.channel import MemoryDelivery
 
 MIGRATION: Final = "fogactors.migrate"
@@ -43,10 +42,7 @@ AT_ONCE: Final = 500
 """Messages and entries of the store that are on their way at the same time."""
 FIRST: Final = 100
 """The priority among the consumers of a queue, so that workers get what is left."""
-PUBLISH_S: Final = 30.0
 READ_S: Final = 1.0
-MAX_BODY: Final = 128 * 1024 * 1024
-"""The limit of RabbitMQ decides, not ours."""
 
 T = TypeVar("T")
 
@@ -113,25 +109,26 @@ async def take_step(settings: Settings, broker: MemoryBroker, store: Keyspace, s
             f"cannot migrate while flows run ({len(flows)}, such as {next(iter(flows))}); let `fogactors up` finish "
             "them, or cancel them"
         )
-    old, new = MemoryBus(broker, name="migrate"), ForwardingBus(step.to, name="fogactors migrate", max_body=MAX_BODY)
-    await new.open()
+    from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
+
+    old = MemoryBus(broker, name="migrate")
+    await old.open()
     try:
-        await old.open()
-        match step.part:
-            case "store":
-                await _prepare(new, topology_of(settings), broker.topology())
-                return Moved(counts={} if step.store is None else await _copy_store(store, step.store))
-            case "queues":
-                return await _move_queues(broker, old, new)
-            case "letters":
-                return await _move(broker, old, new, DLQ_STREAM, anyio.current_time() + STEP_S, step.after or 0)
+        async with BrokerAdmin.open(step.to, "fogactors migrate") as new:
+            match step.part:
+                case "store":
+                    await _prepare(new, topology_of(settings), broker.topology())
+                    return Moved(counts={} if step.store is None else await _copy_store(store, step.store))
+                case "queues":
+                    return await _move_queues(broker, old, new)
+                case "letters":
+                    return await _move(broker, old, new, DLQ_STREAM, anyio.current_time() + STEP_S, step.after or 0)
     finally:
-        with anyio.CancelScope(shield=True):  # both have a budget
+        with anyio.CancelScope(shield=True):
             await old.close()
-            await new.close()
 
 
-async def _prepare(new: AmqpBus, wanted: Topology, there: Topology) -> None:
+async def _prepare(new: BrokerAdmin, wanted: Topology, there: Topology) -> None:
     """Declare what applications have declared at the old broker. The rest must be there, with its policies."""
     if missing := await new.check(wanted):
         more = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
@@ -155,7 +152,7 @@ def _is_moved(queue: str) -> bool:
 # -- messages
 
 
-async def _move_queues(broker: MemoryBroker, old: MemoryBus, new: ForwardingBus) -> Moved:
+async def _move_queues(broker: MemoryBroker, old: MemoryBus, new: BrokerAdmin) -> Moved:
     names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != DLQ_STREAM]
     # Delayed messages first: they would come back to the queues behind them.
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
@@ -175,7 +172,7 @@ async def _move_queues(broker: MemoryBroker, old: MemoryBus, new: ForwardingBus)
 
 
 async def _move(
-    broker: MemoryBroker, old: MemoryBus, new: ForwardingBus, queue: str, until: float, offset: int | None = None
+    broker: MemoryBroker, old: MemoryBus, new: BrokerAdmin, queue: str, until: float, offset: int | None = None
 ) -> Moved:
     """Move messages to the same queue of the new broker, for some time. Those of a stream are copied, from an offset
     on."""
@@ -183,7 +180,7 @@ async def _move(
     moved, is_full = 0, False
     consumer = await old.consume(queue, waiting.append, prefetch=AT_ONCE, priority=FIRST, offset=offset)
     try:
-        async with new.way_to(queue) as exchange:
+        async with new.forwarding_to(queue) as forward:
             while not is_full and (waiting or await _comes_more(broker, queue, waiting)):
                 if moved and anyio.current_time() >= until:
                     break
@@ -193,7 +190,7 @@ async def _move(
                 async def move(delivery: Delivery) -> None:
                     nonlocal moved, is_full
                     try:
-                        await new.publish(exchange, delivery.routing_key, _message(delivery), timeout=PUBLISH_S)
+                        await forward(delivery.routing_key, _message(delivery))
                     except QueueFull:
                         is_full = True
                     else:

@@ -10,7 +10,6 @@ from urllib.parse import quote, urlencode
 
 import anyio
 
-from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference, Management
@@ -96,6 +95,8 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
     if settings.bus.is_embedded:
         embedded_broker(settings.bus.url).declare(wanted)
         return Applied(wanted, 0, [])
+    from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
+
     async with Management.open(management_url(settings), parse_hosts(settings.bus.url).vhost) as management:
         if create_vhost:
             await management.create_vhost()
@@ -104,12 +105,8 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
             if each.fatal:
                 raise ConfigError(f"{each} (nothing was changed)")
         await management.apply_policies(wanted)
-        bus = AmqpBus(settings.bus.url, name="topology")
-        await bus.open()
-        try:
-            await bus.declare(wanted)
-        finally:
-            await bus.close()
+        async with BrokerAdmin.open(settings.bus.url, "topology") as admin:
+            await admin.declare(wanted)
         left = await management.diff(wanted)
     return Applied(wanted, len(before) - len(left), left)
 

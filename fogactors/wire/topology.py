@@ -16,10 +16,11 @@ higher limit would only postpone that, and costs the broker 10 KiB of memory per
 
 from __future__ import annotations
 
+import json
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from fogactors.errors import SpecError
 from fogactors.messages import PRIORITIES, Command, Priority
@@ -195,6 +196,12 @@ class Topology:
             if each.name == name:
                 return each
         raise SpecError(f"the topology has no exchange {name!r}")
+
+    def amqp_bindings(self) -> Iterator[tuple[Binding, str, dict[str, Any]]]:
+        """Yield each binding with its routing key and arguments. A headers exchange uses only the arguments."""
+        by_headers = {"amq.headers"} | {each.name for each in self.exchanges if each.type == "headers"}
+        for each in self.bindings:
+            yield (each, "", json.loads(each.key)) if each.exchange in by_headers else (each, each.key, {})
 
     def validate(self) -> None:
         """Raise `SpecError` for all mistakes that RabbitMQ would accept, but that would lose messages."""

@@ -20,7 +20,6 @@ from msgspec import Raw
 from pamqp import commands
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
-from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.embedded.routing import headers_key
 from fogactors.bus.embedded.server.messages import read_message
 from fogactors.config.settings import Settings
@@ -115,20 +114,20 @@ async def test_a_long_queue_that_is_on_disk_moves_in_order(services, tmp_path):
 
 async def test_an_interrupted_move_goes_on_without_loss_or_doubles(services, monkeypatch):
     await clear(services, QUEUE)
-    publish, published = AmqpBus.publish, 0
+    publish, published = aio_pika.Exchange.publish, 0
 
     async def fail_after_700(self, *args, **kwargs):
         nonlocal published
         published += 1
         if published > 700:
-            raise BusUnavailable("gone")
+            raise ConnectionResetError
         await publish(self, *args, **kwargs)
 
     async with running(services) as up:
         for number in range(1000):
             await up.bus.publish(TASKS, "normal", Message(str(number).encode()))
         with monkeypatch.context() as patch:
-            patch.setattr(AmqpBus, "publish", fail_after_700)
+            patch.setattr(aio_pika.Exchange, "publish", fail_after_700)
             with pytest.raises(BusUnavailable):
                 await up.move("queues")
         assert up.broker.depths()[QUEUE].ready == 300

@@ -11,7 +11,6 @@ Nothing here reconnects: `wait_lost` returns, the link that owns the bus fails, 
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import secrets
 from collections.abc import AsyncGenerator, Generator
@@ -24,7 +23,7 @@ from pamqp import commands
 
 from fogactors.bus.amqp.connection import BY_CLIENT, AmqpChannel, AmqpConnection, start_timeout
 from fogactors.bus.amqp.consumer import AmqpConsumer
-from fogactors.bus.amqp.login import connect
+from fogactors.bus.amqp.login import connect, connect_any
 from fogactors.bus.amqp.publisher import Publish, Publisher, Sender
 from fogactors.bus.base import (
     MAX_BODY,
@@ -44,8 +43,6 @@ from fogactors.wire.topology import Topology
 HEARTBEAT_S: Final = 30
 """An event loop may be blocked for 30 s without losing its connection. A frozen broker is noticed within 90 s; a host
 that vanishes within 7 s, by the kernel."""
-HOST_S: Final = 2.0
-"""Time to connect to one host while there are others to try."""
 CLOSE_S: Final = 1.0
 """Time for the broker to confirm that a connection closes. The link that owns the bus has 3 s for all."""
 DECLARE_S: Final = 60.0
@@ -58,9 +55,6 @@ FIRST_CONFIRM_S: Final = 5.0
 
 class AmqpBus:
     """A `fogactors.bus.base.Bus` on a RabbitMQ cluster; `url` may name several hosts. It runs on asyncio only."""
-
-    publisher: type[Publisher] = Publisher
-    """Makes the channel to publish on."""
 
     def __init__(self, url: str, *, name: str = "", max_body: int = MAX_BODY, heartbeat_s: int = HEARTBEAT_S) -> None:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
@@ -125,25 +119,10 @@ class AmqpBus:
 
     async def _open_any(self, deadline: float) -> None:
         order = self._hosts.order(self._last_good, self._rng, lost=self._lost_host)
-        failures: list[BusUnavailable | AccessRefused] = []
-        for tried, index in enumerate(order):
-            left = len(order) - tried
-            rest = deadline - anyio.current_time()
-            try:
-                await self._open_host(index, rest if left == 1 else min(HOST_S, rest / left))
-            except (BusUnavailable, AccessRefused) as error:
-                failures.append(error)
-                continue
-            self._last_good, self._lost_host = index, None
-            self.stats.connections += 1
-            opened, self._opened = self._opened, anyio.Event()
-            opened.set()
-            return
-        refused = all(isinstance(error, AccessRefused) for error in failures)
-        if len(failures) == 1:
-            raise failures[0]
-        text = f"no broker of {self._hosts} can be used: {'; '.join(map(str, failures))}"
-        raise AccessRefused(text) if refused else BusUnavailable(text)
+        await connect_any(self._hosts, order, deadline, self._open_host)
+        self.stats.connections += 1
+        opened, self._opened = self._opened, anyio.Event()
+        opened.set()
 
     async def _open_host(self, index: int, timeout: float) -> None:
         deadline = anyio.current_time() + timeout
@@ -153,7 +132,7 @@ class AmqpBus:
                 name, rest = f"{self.name} ({purpose})", max(0.0, deadline - anyio.current_time())
                 pair.append(await connect(self._hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
             if (reason := pair[0].close_reason) is not None:
-                raise pair[0].control.error(reason)
+                raise reason.error(pair[0].control.purpose)
         except BaseException:
             for connection in pair:
                 connection.abort(BY_CLIENT.text)
@@ -161,6 +140,7 @@ class AmqpBus:
         self._publishing, self._consuming = pair
         self._version = pair[0].version
         self._is_on_trial = self._lost_host is not None
+        self._last_good, self._lost_host = index, None
         self._lost = anyio.Event()
         for connection in pair:
             connection.on_closed = self._on_lost
@@ -276,7 +256,7 @@ class AmqpBus:
                     return publisher
                 if connection is None:
                     raise pending.unavailable(f"the connection was lost: {self._reason}")
-                publisher = self.publisher(connection)
+                publisher = Publisher(connection)
                 try:
                     await publisher.open(rest)
                 except BusUnavailable as error:
@@ -366,11 +346,7 @@ class AmqpBus:
                 if policies_as_arguments:
                     arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
                 await channel.call(commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments), DECLARE_S)
-            by_headers = {"amq.headers"} | {each.name for each in topology.exchanges if each.type == "headers"}
-            for binding in topology.bindings:
-                key, arguments = binding.key, dict[str, Any]()
-                if binding.exchange in by_headers:
-                    key, arguments = "", json.loads(binding.key)
+            for binding, key, arguments in topology.amqp_bindings():
                 bind = commands.Exchange.Bind if binding.to_exchange else commands.Queue.Bind
                 await channel.call(bind(0, binding.queue, binding.exchange, key, arguments=arguments), DECLARE_S)
 

@@ -54,6 +54,21 @@ class CloseReason:
     code: int = 0
     by_client: bool = False
 
+    def error(self, purpose: str) -> BusError:
+        """Return the error for a call on a channel that was closed for this reason."""
+        text = f"{purpose}: {self.text}"
+        match self.code:
+            case 0:
+                return BusUnavailable(f"{purpose}: the connection was lost: {self.text}")
+            case 404:
+                return QueueMissing(f"{text}; run `fogactors topology apply`")
+            case 403 | 405:  # access refused, resource locked
+                return AccessRefused(text)
+            case 406:
+                return TopologyMismatch(text)
+            case _:
+                return BusUnavailable(text)
+
 
 BY_CLIENT: Final = CloseReason("closed by this client", by_client=True)
 
@@ -88,7 +103,7 @@ class AmqpChannel:
     async def call(self, method: Frame, timeout: float = REPLY_S) -> Any:
         """Send a method and return the broker's reply. Raises `BusError`."""
         if self.close_reason is not None:
-            raise self.error(self.close_reason)
+            raise self.close_reason.error(self.purpose)
         self.send(method)
         return await self.wait_reply(timeout)
 
@@ -104,23 +119,8 @@ class AmqpChannel:
         if reply is None:
             raise BusUnavailable(f"{self.purpose}: the broker did not answer within {timeout:g} s")
         if isinstance(reply, CloseReason):
-            raise self.error(reply)
+            raise reply.error(self.purpose)
         return reply
-
-    def error(self, reason: CloseReason) -> BusError:
-        """Return the error for a call on a closed channel."""
-        text = f"{self.purpose}: {reason.text}"
-        match reason.code:
-            case 0:
-                return BusUnavailable(f"{self.purpose}: the connection was lost: {reason.text}")
-            case 404:
-                return QueueMissing(f"{text}; run `fogactors topology apply`")
-            case 403 | 405:  # access refused, resource locked
-                return AccessRefused(text)
-            case 406:
-                return TopologyMismatch(text)
-            case _:
-                return BusUnavailable(text)
 
     # -- closing
 

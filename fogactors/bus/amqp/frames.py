@@ -133,12 +133,6 @@ def publish_frames(channel: int, exchange: str, key: str, message: Message, mess
     return _method_frame(channel, exchange, key, mandatory) + frame_of(HEADER, channel, header)
 
 
-def forward_frames(channel: int, exchange: str, key: str, size: int, properties: dict[str, Any]) -> bytes:
-    """Return the same for a body of this size with any properties, as `read_properties` returns them."""
-    header = _CONTENT.pack(commands.Basic.frame_id, 0, size, 0)[:-2] + commands.Basic.Properties(**properties).marshal()
-    return _method_frame(channel, exchange, key, True) + frame_of(HEADER, channel, header)
-
-
 @lru_cache(1000)
 def _method_frame(channel: int, exchange: str, key: str, mandatory: bool) -> bytes:
     method = _PUBLISH + _short(exchange) + _short(key) + (b"\x01" if mandatory else b"\x00")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import ssl
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
 
 import anyio
 from pamqp import commands
@@ -23,6 +24,33 @@ CAPABILITIES: Final[FieldTable] = {
     "publisher_confirms": True,
 }
 """RabbitMQ's extensions to AMQP that we support. It uses only those that a client names."""
+HOST_S: Final = 2.0
+"""Time to connect to one host while there are others to try."""
+
+T = TypeVar("T")
+
+
+async def connect_any(
+    hosts: Hosts, order: list[int], deadline: float, attempt: Callable[[int, float], Awaitable[T]]
+) -> T:
+    """Call `attempt(index, timeout)` for each host in `order`, and return the first result.
+
+    Raises:
+        AccessRefused: Every host rejected the login.
+        BusUnavailable: No host accepted the connection before `deadline`, in event loop time.
+    """
+    failures: list[BusUnavailable | AccessRefused] = []
+    for tried, index in enumerate(order):
+        left = len(order) - tried
+        rest = deadline - anyio.current_time()
+        try:
+            return await attempt(index, rest if left == 1 else min(HOST_S, rest / left))
+        except (BusUnavailable, AccessRefused) as error:
+            failures.append(error)
+    if len(failures) == 1:
+        raise failures[0]
+    text = f"no broker of {hosts} can be used: {'; '.join(map(str, failures))}"
+    raise AccessRefused(text) if all(isinstance(error, AccessRefused) for error in failures) else BusUnavailable(text)
 
 
 async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, timeout: float) -> AmqpConnection:
@@ -51,7 +79,7 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
             reason = connection.close_reason
             connection.abort("the login failed")
             if reason is not None and isinstance(error, BusUnavailable):
-                raise _refusal(address, hosts, reason.text, connection.close_code) from None
+                raise login_error(address, hosts, reason.text, connection.close_code) from None
             raise
         finally:
             timer.cancel()
@@ -60,19 +88,32 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
 
 async def _open_socket(connection: AmqpConnection, hosts: Hosts, host: str, port: int) -> None:
     address = connection.control.purpose
-    tls = _tls_context(dict(hosts.options), address) if hosts.scheme == "amqps" else None
+    tls = tls_context(hosts, address)
     try:
         await connection.loop.create_connection(lambda: connection, host, port, ssl=tls)
-    except ssl.SSLCertVerificationError as error:
-        raise AccessRefused(f"{address} shows a certificate that is not trusted: {error.verify_message}") from error
-    except ssl.SSLError as error:
-        text = f"{address} does not speak TLS here ({error.reason}); is it amqp:// or another port?"
-        raise AccessRefused(text) from error
     except OSError as error:
-        raise BusUnavailable(f"{address}: {describe(error)}") from error
+        raise socket_error(address, error) from error
 
 
-def _tls_context(options: dict[str, str], address: str) -> ssl.SSLContext:
+def socket_error(address: str, error: OSError) -> BusError:
+    """Return the error for a failed TCP connection or TLS handshake."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return AccessRefused(f"{address} shows a certificate that is not trusted: {error.verify_message}")
+    if isinstance(error, ssl.SSLError):
+        return AccessRefused(f"{address} does not speak TLS here ({error.reason}); is it amqp:// or another port?")
+    return BusUnavailable(f"{address}: {describe(error)}")
+
+
+def login_mechanism(hosts: Hosts) -> str:
+    """Return the SASL mechanism. Without a password, the client certificate identifies the user."""
+    return "EXTERNAL" if "certfile" in dict(hosts.options) and not hosts.password else "PLAIN"
+
+
+def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
+    """Return the TLS context for an `amqps://` URL. Raises `AccessRefused` if its files are unusable."""
+    if hosts.scheme != "amqps":
+        return None
+    options = dict(hosts.options)
     try:
         context = ssl.create_default_context(cafile=options.get("cafile"), capath=options.get("capath"))
         if certificate := options.get("certfile"):
@@ -89,8 +130,7 @@ async def _shake_hands(connection: AmqpConnection, hosts: Hosts, name: str, hear
     control = connection.control
     connection.write(PROTOCOL_HEADER)
     start = await control.wait_reply()
-    # A client certificate without a password is a login by itself.
-    mechanism = "EXTERNAL" if "certfile" in dict(hosts.options) and not hosts.password else "PLAIN"
+    mechanism = login_mechanism(hosts)
     if mechanism not in start.mechanisms.split():
         raise AccessRefused(f"{control.purpose} offers no login by {mechanism}, only by {start.mechanisms}")
     properties: Any = {"product": "fogactors", "connection_name": name, "capabilities": CAPABILITIES}
@@ -103,7 +143,7 @@ async def _shake_hands(connection: AmqpConnection, hosts: Hosts, name: str, hear
     connection.version = (int(found[1]), int(found[2])) if found else (0, 0)
 
 
-def _refusal(address: str, hosts: Hosts, text: str, code: int) -> BusError:
+def login_error(address: str, hosts: Hosts, text: str, code: int) -> BusError:
     """Return the error for a connection that was closed during the handshake."""
     match code:
         case 403:

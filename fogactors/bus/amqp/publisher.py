@@ -74,7 +74,7 @@ class Publisher(AmqpChannel):
         if self.close_reason is not None:  # a frame on a closed channel would end the connection
             return False
         try:
-            it.frames = self.frames(it)
+            it.frames = publish_frames(self.number, it.exchange, it.key, it.message, it.message_id, it.mandatory)
         except (ValueError, OverflowError) as error:
             text = f"{it}: this cannot be written as AMQP, where a text has at most 255 bytes: {error}"
             raise Unroutable(text, unsent=it.message) from error
@@ -96,10 +96,6 @@ class Publisher(AmqpChannel):
         if isinstance(result, BusError):
             raise result
         return result
-
-    def frames(self, it: Publish) -> bytes:
-        """Return everything except the body."""
-        return publish_frames(self.number, it.exchange, it.key, it.message, it.message_id, it.mandatory)
 
     def _may_send(self) -> bool:
         return self.connection.is_writable and len(self._unconfirmed) < UNCONFIRMED_MAX

@@ -26,11 +26,11 @@ class WireMessage(Message, frozen=True):
     header: bytes = b""
 
     @property
-    def headers(self) -> dict[str, Any]:
+    def properties(self) -> dict[str, Any]:
         # Imported here, because a program without other clients needs no AMQP.
         from fogactors.bus.amqp.frames import read_properties
 
-        return read_properties(self.header).get("headers", {}) if self.header else {}
+        return read_properties(self.header) if self.header else {}
 
 
 class StoredMessage:

@@ -150,5 +150,5 @@ class HeadersRouter(Router):
     __slots__ = ()
 
     def route(self, key: str, message: Message) -> tuple[str, ...]:
-        headers = message.headers if isinstance(message, WireMessage) else {}
+        headers: dict[str, Any] = message.properties.get("headers", {}) if isinstance(message, WireMessage) else {}
         return tuple(dict.fromkeys(queue for pattern, queue in self.bindings if headers_match(pattern, headers)))

@@ -10,6 +10,7 @@ import anyio
 import pytest
 
 from fogactors.bus import Consumer, Message
+from fogactors.bus.admin import BrokerAdmin
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, BusUnavailable
 from tests.bus.amqp.support import quiet
@@ -72,6 +73,20 @@ async def test_a_certificate_is_the_login_where_there_is_no_password(certified: 
         await bus.close()
         with pytest.raises(AccessRefused, match="refuses user 'robot': wrong name or password"):
             await AmqpBus(url).open()
+
+
+async def test_admin_logs_in_with_a_certificate(certified: Certified, n: Names):
+    await certified.broker.add_user("robot", configure=".*", write=".*", read=".*")
+    url = certified.broker.amqp_url_for("robot", "").replace(":@", "@")
+    async with BrokerAdmin.open(f"{url}&certfile={certified.certificate}&keyfile={certified.key}", "test") as admin:
+        await admin.declare(work(n))
+        assert await admin.check(work(n)) == []
+
+
+async def test_admin_rejects_an_untrusted_certificate(certified: Certified):
+    with pytest.raises(AccessRefused):
+        async with BrokerAdmin.open(certified.broker.amqp_url.partition("?")[0], "test"):
+            pass
 
 
 async def test_a_certificate_that_cannot_be_read_is_told(certified: Certified):

@@ -1,0 +1,247 @@
+"""Broker administration on aio-pika: declare a topology, and forward messages from another broker.
+
+aio-pika is slow to import and workers do not need it, so import this module in the function that uses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final, Self, cast
+from uuid import uuid4
+
+import aio_pika
+import anyio
+from aio_pika import exceptions
+from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange
+
+from fogactors.bus.amqp.bus import CLOSE_S, DECLARE_S
+from fogactors.bus.amqp.connection import CloseReason, describe
+from fogactors.bus.amqp.login import connect_any, login_error, login_mechanism, socket_error, tls_context
+from fogactors.bus.base import Message, fits_property
+from fogactors.bus.embedded.channel import WireMessage
+from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.errors import (
+    AccessRefused,
+    BusError,
+    BusUnavailable,
+    MessageTooLarge,
+    QueueFull,
+    QueueMissing,
+    Unroutable,
+)
+from fogactors.wire.topology import Topology
+
+Forward = Callable[[str, Message], Awaitable[None]]
+"""A function that publishes a message with a routing key and waits for the confirm."""
+
+_REPLY_CODES: Final = {"ACCESS_REFUSED": 403, "NOT_FOUND": 404, "RESOURCE_LOCKED": 405, "PRECONDITION_FAILED": 406}
+"""Reply codes by the first word of the reply text. aio-pika's channel errors include only the text."""
+
+# aio-pika's engine logs the errors that it also raises. The filter drops those records for our connections only, since
+# the application may use aio-pika too. The engine's background tasks inherit the variable.
+_in_operation: Final = ContextVar("in_operation", default=False)
+for _name in ("aiormq.connection", "aiormq.channel"):
+    logging.getLogger(_name).addFilter(lambda _: not _in_operation.get())
+
+
+class BrokerAdmin:
+    """A connection for operator commands, to RabbitMQ or to `fogactors up`. It does not reconnect.
+
+    Every method raises `BusUnavailable` if the connection is lost or the broker does not reply in time, and
+    `AccessRefused` if the user lacks a permission.
+    """
+
+    def __init__(self, connection: AbstractConnection, timeout: float) -> None:
+        self._connection = connection
+        self._operation = partial(_operation, timeout=timeout)
+
+    @classmethod
+    @asynccontextmanager
+    async def open(
+        cls, url: str, name: str, *, connect_timeout: float = 10.0, timeout: float = DECLARE_S
+    ) -> AsyncGenerator[Self]:
+        """Connect to one of the hosts in a broker URL.
+
+        Args:
+            url: The broker URL, with the same hosts and TLS options as `[bus] url`.
+            name: The connection name on the broker's management page.
+            connect_timeout: Seconds to connect, for all hosts together.
+            timeout: Seconds to wait for each reply or confirm.
+
+        Raises:
+            ConfigError: The URL is invalid.
+            AccessRefused: Every host rejected the login or failed the TLS handshake.
+            BusUnavailable: No host is reachable.
+        """
+        hosts = parse_hosts(url)
+        order = hosts.order(None, random.SystemRandom())
+        deadline = anyio.current_time() + connect_timeout
+        connection = await connect_any(hosts, order, deadline, partial(_connect, hosts, name))
+        try:
+            yield cls(connection, timeout)
+        finally:
+            await _clean_up(connection.close)
+
+    async def declare(self, topology: Topology) -> None:
+        """Declare the exchanges, queues and bindings of a topology, without its policies.
+
+        Raises:
+            TopologyMismatch: An exchange or queue exists with another type.
+        """
+        async with self._channel() as channel:
+            for exchange in topology.exchanges:
+                with self._operation(f"declare exchange {exchange.name}"):
+                    await channel.declare_exchange(exchange.name, exchange.type, durable=True)
+            for queue in topology.queues:
+                with self._operation(f"declare queue {queue.name}"):
+                    await channel.declare_queue(queue.name, durable=True, arguments={"x-queue-type": queue.type})
+            for binding, key, arguments in topology.amqp_bindings():
+                with self._operation(f"bind {binding.queue} to {binding.exchange}"):
+                    get = channel.get_exchange if binding.to_exchange else channel.get_queue
+                    destination = await get(binding.queue, ensure=False)
+                    await destination.bind(binding.exchange, key, arguments=arguments)
+
+    async def check(self, topology: Topology) -> list[str]:
+        """Return one line for each exchange and queue of a topology that does not exist."""
+        missing: list[str] = []
+        for kind, entities in (("exchange", topology.exchanges), ("queue", topology.queues)):
+            for each in entities:
+                try:
+                    async with self._channel() as channel:  # A failed check closes the channel.
+                        with self._operation(f"check {kind} {each.name}"):
+                            await (channel.get_exchange if kind == "exchange" else channel.get_queue)(each.name)
+                except QueueMissing:
+                    missing.append(f"{kind} {each.name} is missing")
+        return missing
+
+    @asynccontextmanager
+    async def forwarding_to(self, queue: str) -> AsyncGenerator[Forward]:
+        """Provide a function that publishes to one queue. Concurrent calls publish in the order of the calls.
+
+        Messages pass through a temporary exchange. The default exchange would replace their routing keys, which
+        delayed messages need to reach their final queue.
+
+        Raises:
+            QueueMissing: The queue does not exist.
+            QueueFull, MessageTooLarge, Unroutable: From the function, if the broker rejects a message.
+        """
+
+        async def forward(exchange: AbstractExchange, key: str, message: Message) -> None:
+            with self._operation(f"forward to {queue}"):
+                await exchange.publish(_outgoing(message), key, mandatory=True)
+
+        async def delete_exchange() -> None:
+            async with self._channel() as spare:  # An error may have closed the other channel.
+                await spare.exchange_delete(name)
+
+        name = f"fogactors.forward.{uuid4().hex}"
+        try:
+            async with self._channel() as channel:
+                with self._operation(f"forward to {queue}"):
+                    exchange = await channel.declare_exchange(name, "fanout", auto_delete=True)
+                    await (await channel.get_queue(queue, ensure=False)).bind(exchange)
+                yield partial(forward, exchange)
+        finally:
+            await _clean_up(delete_exchange)
+
+    @asynccontextmanager
+    async def _channel(self) -> AsyncGenerator[AbstractChannel]:
+        with self._operation("open a channel"):
+            channel = await self._connection.channel(publisher_confirms=True, on_return_raises=True)
+        try:
+            yield channel
+        finally:
+            await _clean_up(channel.close)
+
+
+async def _connect(hosts: Hosts, name: str, index: int, timeout: float) -> AbstractConnection:
+    host, port = hosts.hosts[index]
+    address = f"{host}:{port}"
+    tls = tls_context(hosts, address)
+    with _operation(address, timeout):
+        try:
+            return await aio_pika.connect(
+                host=host,
+                port=port,
+                login=hosts.user,
+                password=hosts.password,
+                virtualhost=hosts.vhost,
+                ssl=tls is not None,
+                ssl_context=tls,
+                auth=login_mechanism(hosts),
+                client_properties={"product": "fogactors", "connection_name": name},
+            )
+        except exceptions.ProbableAuthenticationError as error:
+            raise login_error(address, hosts, error.args[0], 403) from error
+        except exceptions.AuthenticationError as error:
+            raise AccessRefused(f"{address} does not support the login mechanism {login_mechanism(hosts)}") from error
+        except exceptions.InvalidFrameError as error:  # aio-pika discards the broker's reason.
+            text = f"{address} rejected the handshake; check the port, and access to the virtual host {hosts.vhost!r}"
+            raise AccessRefused(text) from error
+        except OSError as error:
+            raise socket_error(address, error.__cause__ if isinstance(error.__cause__, OSError) else error) from error
+
+
+def _outgoing(message: Message) -> aio_pika.Message:
+    """Convert a message. The user ID is dropped, because the broker accepts only that of the connection."""
+    foreign: dict[str, Any] = message.properties if isinstance(message, WireMessage) else {}
+    outgoing = aio_pika.Message(
+        message.body,
+        type=message.type,
+        message_id=message.message_id,
+        content_type=message.content_type,
+        correlation_id=message.correlation_id if fits_property(message.correlation_id or "") else None,
+        reply_to=message.reply_to,
+        expiration=message.expiration,
+        delivery_mode=2 if message.persistent else 1,
+        headers=foreign.get("headers"),
+        content_encoding=foreign.get("content_encoding"),
+        app_id=foreign.get("app_id"),
+    )
+    outgoing.priority = message.priority  # The constructor replaces None with 0, which is below the broker's default.
+    return outgoing
+
+
+@contextmanager
+def _operation(purpose: str, timeout: float) -> Generator[None]:
+    """Apply a timeout to aio-pika calls, and convert their errors to `BusError`."""
+    task = cast("asyncio.Task[Any]", asyncio.current_task())
+    cancellations, token = task.cancelling(), _in_operation.set(True)
+    try:
+        with anyio.fail_after(timeout):
+            yield
+    except BusError:
+        raise
+    except asyncio.CancelledError:
+        if task.cancelling() > cancellations:
+            raise
+        # aio-pika cancels pending calls when a connection closes, which would silently stop the caller's task group.
+        raise BusUnavailable(f"{purpose}: the connection was lost") from None
+    except TimeoutError:
+        raise BusUnavailable(f"{purpose}: the broker did not reply within {round(timeout, 2):g} s") from None
+    except exceptions.PublishError:
+        raise Unroutable(f"{purpose}: the queue no longer exists") from None
+    except exceptions.DeliveryError:
+        raise QueueFull(f"{purpose}: the queue is full or unavailable") from None
+    except exceptions.ChannelClosed as error:
+        text = str(error.args[-1])
+        if "message size" in text:
+            raise MessageTooLarge(f"{purpose}: {text}") from error
+        raise CloseReason(text, _REPLY_CODES.get(text.partition(" ")[0], 0)).error(purpose) from error
+    except (ValueError, TypeError) as error:
+        raise Unroutable(f"{purpose}: cannot be encoded as AMQP: {error}") from error
+    except Exception as error:  # A lost connection raises many types, including a plain `Exception`.
+        raise CloseReason(describe(error)).error(purpose) from error
+    finally:
+        _in_operation.reset(token)
+
+
+async def _clean_up(action: Callable[[], Awaitable[object]]) -> None:
+    with anyio.CancelScope(shield=True), suppress(BusError), _operation("close", CLOSE_S):
+        await action()
