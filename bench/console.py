@@ -14,7 +14,8 @@ import anyio
 import psutil
 
 from tests.integration.conftest import VARIABLES
-from tests.integration.fog import Fog, Services, apply_topology, connected, own_vhost, until
+from tests.integration.fog import Fog, Services, apply_topology, connected, own_vhost
+from tests.support.polling import eventually
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, browsing, shopping, start_console, start_worker
 
@@ -37,7 +38,7 @@ async def run_tasks(fog: Fog) -> str:
         async def is_reaped() -> bool:
             return not (await bus.inspect("dlq")).ready
 
-        await until(is_reaped, "all dead letters", 600)
+        await eventually(is_reaped, "all dead letters", 600)
     return handles[0].id
 
 

@@ -17,7 +17,7 @@ from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from tests.bus.support import Inbox
-from tests.integration.fog import until
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -215,7 +215,7 @@ async def test_the_file_shrinks_when_its_messages_are_gone(tmp_path):
             for _ in range(1_000):
                 group.start_soon(life.bus.publish, "x", "k", Message(b"x" * 10_000))
         await life.bus.purge("q")
-        await until(lambda: (tmp_path / NAME).stat().st_size < 1_000_000, "a small file")
+        await eventually(lambda: (tmp_path / NAME).stat().st_size < 1_000_000, "a small file")
     assert size() < 1_000_000
 
 

@@ -25,6 +25,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
+from inspect import isawaitable
 from typing import Any, Final, ParamSpec, TypeVar
 
 import anyio
@@ -333,10 +334,20 @@ def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
     return serve_metrics(config.host, config.port, reports)
 
 
-async def eventually(condition: Callable[[], bool], what: str, timeout: float = 5.0) -> None:
-    """Wait until something is true that no event tells of. Raises `AssertionError` naming `what`."""
+async def eventually(condition: Callable[[], object], what: str, timeout: float = 5.0) -> None:
+    """Poll until a condition is true. Prefer `EventRecorder.wait_for` if an event announces it.
+
+    Args:
+        condition: A synchronous or asynchronous function without arguments.
+        what: A description of the condition, for the error message.
+        timeout: The maximum wait, in seconds.
+
+    Raises:
+        AssertionError: The condition was still false after `timeout`.
+    """
     with anyio.move_on_after(timeout):
-        while not condition():  # noqa: ASYNC110
-            await anyio.sleep(0.005)
+        # Asynchronous conditions usually query a server, so they are polled less often.
+        while not (await result if isawaitable(result := condition()) else result):  # noqa: ASYNC110
+            await anyio.sleep(0.02 if isawaitable(result) else 0.005)
         return
     raise AssertionError(f"not within {timeout:g} s: {what}")

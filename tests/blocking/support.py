@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 from uuid import uuid4
@@ -54,14 +53,6 @@ class Worker(threading.Thread):
         if self._error is not None:
             raise self._error
         return self.result
-
-
-def eventually(condition: Callable[[], bool], what: str) -> None:
-    """Wait until it is true, asked again and again; fails naming `what` when it stays false."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S:g} s: {what}"
-        time.sleep(0.01)
 
 
 def assert_one_line(error: BaseException) -> None:

@@ -18,7 +18,8 @@ from fogactors.blocking import (
     TaskStatus,
 )
 from fogactors.errors import CallTimeout, ConfigError, QueueMissing, Unroutable
-from tests.blocking.support import DEADLINE_S, Heard, Worker, eventually, word
+from tests.blocking.support import DEADLINE_S, Heard, Worker, word
+from tests.support.polling import eventually_sync
 
 
 @pytest.fixture
@@ -27,8 +28,8 @@ def name() -> str:
 
 
 @pytest.fixture
-def client(place) -> Iterator[MessageQueueClient]:
-    with MessageQueueClient(url=place.url, connection_name="test") as client:
+def client(backend) -> Iterator[MessageQueueClient]:
+    with MessageQueueClient(url=backend.url, connection_name="test") as client:
         yield client
 
 
@@ -81,17 +82,17 @@ def test_client_attribute_shares_the_connection(kind, args, name):
     assert not owner.is_connected
 
 
-def test_handler_receives_the_old_task_attributes(place, name):
-    with TaskQueue(rabbitmq_url=place.url, queue_name=name) as queue:
+def test_handler_receives_the_old_task_attributes(backend, name):
+    with TaskQueue(rabbitmq_url=backend.url, queue_name=name) as queue:
         task_id = queue.submit("work", {"n": 1}, 7, 2, timeout_seconds=50)
         [task] = run_tasks(queue, 1)
     now = pytest.approx(time.time(), abs=600)
     assert task.to_dict() == Task("work", {"n": 1}, task_id, 7, 2, 0, 50, now, TaskStatus.PROCESSING).to_dict()
 
 
-def test_named_queue_keeps_events_for_all_its_patterns(place, name):
+def test_named_queue_keeps_events_for_all_its_patterns(backend, name):
     events = Heard()
-    with EventBus(place.url, "a") as bus:
+    with EventBus(backend.url, "a") as bus:
         bus.subscribe(event_pattern=f"{name}.a", handler=events.add, queue_name=name)
         bus.subscribe(f"{name}.b", events.add, name).unsubscribe()
         bus.publish(f"{name}.a", {}, "first")
@@ -101,9 +102,9 @@ def test_named_queue_keeps_events_for_all_its_patterns(place, name):
 
 
 @pytest.mark.parametrize("is_named", [False, True])
-def test_two_handlers_both_receive_an_event(place, name, is_named):
+def test_two_handlers_both_receive_an_event(backend, name, is_named):
     first, second = Heard(), Heard()
-    with EventBus(place.url, "a") as bus:
+    with EventBus(backend.url, "a") as bus:
         for events in (first, second):
             bus.subscribe(name, events.add, name if is_named else None)
         event = bus.publish(name, {})
@@ -122,7 +123,7 @@ def test_call_without_a_server_raises_timeout_error(name):
         caller.call(queue_name=name, request={}, timeout=0.2)
 
 
-def test_prefetch_count_limits_concurrent_requests(place, name, monkeypatch):
+def test_prefetch_count_limits_concurrent_requests(backend, name, monkeypatch):
     monkeypatch.setattr("fogactors.blocking.compat.wrappers.SERVER_START_S", DEADLINE_S)
     started, released = Heard(), Heard()
 
@@ -130,7 +131,7 @@ def test_prefetch_count_limits_concurrent_requests(place, name, monkeypatch):
         started.add(request)
         return released.wait(1)
 
-    with RPCServer(rabbitmq_url=place.url, queue_name=name) as server, RPCClient(place.url) as caller:
+    with RPCServer(rabbitmq_url=backend.url, queue_name=name) as server, RPCClient(backend.url) as caller:
         server.register_handler(handler=handler)
         first = Worker(caller.call, name, 1, DEADLINE_S)  # It waits for the server to start.
         serving = Worker(server.start, 1)
@@ -186,30 +187,30 @@ def test_callback_error_propagates_and_requeues_the_message(client, name):
     assert receive(client, name)[0].redelivered
 
 
-def test_consume_survives_a_reconnect_and_stops_on_disconnect(place, client, name):
+def test_consume_survives_a_reconnect_and_stops_on_disconnect(backend, client, name):
     bodies = Heard()
     client.declare_queue(name)
     client.publish("", name, 1)
     consumer = Worker(client.consume, name, lambda *args: bodies.add(args[3]))
     bodies.wait(1)
-    place.cut()
+    backend.cut()
     assert bodies.wait(2) == [b"1", b"1"]
     client.disconnect()
     consumer.end()
 
 
-def test_publish_event_reaches_event_bus_subscribers(place, client, name):
+def test_publish_event_reaches_event_bus_subscribers(backend, client, name):
     events = Heard()
-    with EventBus(place.url, "a") as bus:
+    with EventBus(backend.url, "a") as bus:
         bus.subscribe(f"{name}.#", events.add)
         client.publish_event(f"{name}.done", {"n": 1}, event_type="status_update")
         [event] = events.wait(1)
     assert (event.event_type, event.data) == ("status_update", {"n": 1})
 
 
-def test_publish_task_reaches_a_task_queue_worker(place, client, name):
+def test_publish_task_reaches_a_task_queue_worker(backend, client, name):
     submitted = {client.publish_task(name, {}, "work", priority): priority for priority in (1, 9)}
-    with TaskQueue(place.url, name) as queue:
+    with TaskQueue(backend.url, name) as queue:
         assert {task.task_id: task.priority for task in run_tasks(queue, 2)} == submitted
 
 
@@ -220,10 +221,10 @@ def test_publish_task_reaches_a_plain_queue(client, name):
     assert (task.task_id, task.task_type, task.data) == (task_id, name, {"n": 1})
 
 
-def test_size_and_purge_cover_all_priorities(place, client, name):
-    with TaskQueue(place.url, name) as queue:
+def test_size_and_purge_cover_all_priorities(backend, client, name):
+    with TaskQueue(backend.url, name) as queue:
         for priority in (1, 5, 9):
             queue.submit("work", {}, priority)
-        eventually(lambda: client.get_queue_size(name) == queue.get_queue_size() == 3, "three queued tasks")
+        eventually_sync(lambda: client.get_queue_size(name) == queue.get_queue_size() == 3, "three queued tasks")
         client.purge_queue(name)
-        eventually(lambda: queue.get_queue_size() == 0, "an empty queue")
+        eventually_sync(lambda: queue.get_queue_size() == 0, "an empty queue")

@@ -18,20 +18,21 @@ from fogactors.blocking import Event, EventBus, correlated, correlation_id
 from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, WireError
 from fogactors.timings import Timings
 from fogactors.wire import Policy, Queue
+from tests.support.polling import eventually_sync
 
-from .conftest import Place
-from .support import Heard, Worker, assert_one_line, eventually, word
+from .conftest import BlockingBackend
+from .support import Heard, Worker, assert_one_line, word
 
 
 @contextmanager
-def bus_at(place: Place, source: str = "shop", **options: Any) -> Iterator[EventBus]:
-    with EventBus(place.url, source, **options) as bus:
+def bus_at(backend: BlockingBackend, source: str = "shop", **options: Any) -> Iterator[EventBus]:
+    with EventBus(backend.url, source, **options) as bus:
         yield bus
 
 
-def test_connect_publish_subscribe_disconnect(place: Place):
+def test_connect_publish_subscribe_disconnect(backend: BlockingBackend):
     s, heard = word(), Heard()
-    bus = EventBus(place.url, source="fabrication-service")
+    bus = EventBus(backend.url, source="fabrication-service")
     bus.connect()
     bus.connect()  # it is
     bus.subscribe(f"{s}.print.#", heard.add)
@@ -52,8 +53,8 @@ def test_connect_publish_subscribe_disconnect(place: Place):
     bus.disconnect()
 
 
-def test_a_group_is_a_durable_queue_until_it_is_forgotten(place: Place):
-    with bus_at(place) as bus:
+def test_a_group_is_a_durable_queue_until_it_is_forgotten(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit").unsubscribe()
         bus.publish(f"{s}.one", 1)
@@ -74,8 +75,8 @@ def test_a_group_is_a_durable_queue_until_it_is_forgotten(place: Place):
         assert bus._subscriptions[-1].stats.handled <= 1
 
 
-def test_a_declared_queue_is_read_as_it_is(place: Place):
-    with bus_at(place) as bus:
+def test_a_declared_queue_is_read_as_it_is(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
         queue = f"{s}.events"
         bus.declare_queue(queue, durable=True, pattern=f"{s}.print.#")
@@ -91,8 +92,8 @@ def test_a_declared_queue_is_read_as_it_is(place: Place):
             bus.declare_queue(queue, durable=False)
 
 
-def test_stop_lets_start_consuming_return_after_running_handlers(place: Place):
-    with bus_at(place) as bus:
+def test_stop_lets_start_consuming_return_after_running_handlers(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard, entered, go = word(), Heard(), threading.Event(), threading.Event()
 
         def blocks(event: Event[Any]) -> None:
@@ -105,7 +106,7 @@ def test_stop_lets_start_consuming_return_after_running_handlers(place: Place):
         assert entered.wait(10)
         consuming = Worker(bus.start_consuming)
         bus.stop()  # also when it comes first
-        eventually(lambda: bool(bus._waits) or not consuming.is_alive(), "it waits")
+        eventually_sync(lambda: bool(bus._waits) or not consuming.is_alive(), "it waits")
         bus.stop()
         assert heard.all == []
         go.set()
@@ -119,7 +120,7 @@ def test_stop_lets_start_consuming_return_after_running_handlers(place: Place):
 
 
 @pytest.mark.parametrize("how", ["start_consuming", "disconnect"])
-def test_all_subscriptions_end_at_the_same_time(place: Place, how: str):
+def test_all_subscriptions_end_at_the_same_time(backend: BlockingBackend, how: str):
     s, heard, go = word(), Heard(), threading.Event()
 
     async def shorten_drain(inner: Any) -> None:
@@ -129,7 +130,7 @@ def test_all_subscriptions_end_at_the_same_time(place: Place, how: str):
         heard.add(event.data)
         go.wait(30)
 
-    with bus_at(place, "other") as other, bus_at(place) as bus:
+    with bus_at(backend, "other") as other, bus_at(backend) as bus:
         bus.ask(shorten_drain)
         try:
             for number in range(4):
@@ -154,8 +155,8 @@ def test_all_subscriptions_end_at_the_same_time(place: Place, how: str):
         assert sorted(heard.all) == [0, 1, 2, 3]
 
 
-def test_a_stop_that_comes_first_is_not_lost(place: Place):
-    with bus_at(place) as bus:
+def test_a_stop_that_comes_first_is_not_lost(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", lambda event: (bus.stop(), heard.add(event)))
         bus.publish(f"{s}.one")
@@ -163,11 +164,11 @@ def test_a_stop_that_comes_first_is_not_lost(place: Place):
         bus.start_consuming()  # returns
 
 
-def test_a_handler_may_publish_while_it_is_disconnected(place: Place):
+def test_a_handler_may_publish_while_it_is_disconnected(backend: BlockingBackend):
     s, heard, entered, go = word(), Heard(), threading.Event(), threading.Event()
-    with bus_at(place, "audit") as audit:
+    with bus_at(backend, "audit") as audit:
         audit.subscribe(f"{s}.two", heard.add)
-        bus = EventBus(place.url, "shop")
+        bus = EventBus(backend.url, "shop")
         bus.connect()
 
         def handle(event: Event[Any]) -> None:
@@ -179,7 +180,7 @@ def test_a_handler_may_publish_while_it_is_disconnected(place: Place):
         bus.publish(f"{s}.one", 7)
         assert entered.wait(10)
         leaving = Worker(bus.disconnect)
-        eventually(lambda: bus._held is not None and bus._held.is_leaving, "it is being disconnected")
+        eventually_sync(lambda: bus._held is not None and bus._held.is_leaving, "it is being disconnected")
         go.set()
         leaving.end()
         assert heard.wait(1)[0].data == 7
@@ -187,8 +188,8 @@ def test_a_handler_may_publish_while_it_is_disconnected(place: Place):
             bus.publish(f"{s}.two")
 
 
-def test_a_handler_may_stop_it_and_publish_but_not_disconnect(place: Place):
-    with bus_at(place) as bus:
+def test_a_handler_may_stop_it_and_publish_but_not_disconnect(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
 
         def handle(event: Event[Any]) -> None:
@@ -200,15 +201,15 @@ def test_a_handler_may_stop_it_and_publish_but_not_disconnect(place: Place):
 
         bus.subscribe(f"{s}.asked", handle, group="audit")
         consuming = Worker(bus.start_consuming)
-        eventually(lambda: bool(bus._waits), "it waits")
+        eventually_sync(lambda: bool(bus._waits), "it waits")
         with correlated("request-7"):
             told = bus.publish(f"{s}.asked", 1)
         consuming.end()
         assert heard.all == [(1, "request-7", told.event_id)]
 
 
-def test_several_threads_publish_at_once(place: Place):
-    with bus_at(place) as bus:
+def test_several_threads_publish_at_once(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit", concurrency=4)
 
@@ -228,8 +229,8 @@ class Started:
     layers: int = 0
 
 
-def test_data_has_the_type_that_the_handler_asks_for(place: Place):
-    with bus_at(place) as bus:
+def test_data_has_the_type_that_the_handler_asks_for(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
 
         def on_started(event: Event[Started]) -> None:
@@ -243,8 +244,8 @@ def test_data_has_the_type_that_the_handler_asks_for(place: Place):
         assert heard.wait(2) == [Started("print_123", 7), Started("print_124")]
 
 
-def test_a_failing_event_is_retried_and_blocks_no_other(place: Place):
-    with bus_at(place) as bus:
+def test_a_failing_event_is_retried_and_blocks_no_other(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
 
         def fails(event: Event[Any]) -> None:
@@ -259,33 +260,33 @@ def test_a_failing_event_is_retried_and_blocks_no_other(place: Place):
         for data in ("bad", "exit", "good"):
             bus.publish(f"{s}.one", data)
         heard.wait(4)
-        eventually(lambda: subscription.stats.dead_lettered == 2, "two are given up")
+        eventually_sync(lambda: subscription.stats.dead_lettered == 2, "two are given up")
         assert heard.all[:3] == [("bad", 1), ("exit", 1), ("good", 1)]
         assert set(heard.all[3:]) <= {("bad", 2), ("exit", 2)}
         assert (subscription.stats.handled, subscription.stats.retried) == (1, 1)
 
 
-def test_events_dropped_by_a_slow_group_are_counted(place: Place):
-    with bus_at(place, max_length=20, look_s=0.05) as bus:
+def test_events_dropped_by_a_slow_group_are_counted(backend: BlockingBackend):
+    with bus_at(backend, max_length=20, look_s=0.05) as bus:
         s, heard, go = word(), Heard(), threading.Event()
 
         def slow(event: Event[int]) -> None:
             assert go.wait(20)
             heard.add(event.data)
 
-        place.limit(Queue(f"events.slow.{s}.#", policy=Policy(max_length=20, overflow="drop-head")))
+        backend.limit(Queue(f"events.slow.{s}.#", policy=Policy(max_length=20, overflow="drop-head")))
         subscription = bus.subscribe(f"{s}.#", slow, group="slow", prefetch=1)
         for number in range(100):
             bus.publish(f"{s}.one", number)
-        eventually(lambda: subscription.stats.full > 0, "it is counted")
+        eventually_sync(lambda: subscription.stats.full > 0, "it is counted")
         go.set()
         heard.wait(20)
-        eventually(lambda: heard.all[-1] == 99, "the newest is there")
+        eventually_sync(lambda: heard.all[-1] == 99, "the newest is there")
         assert len(heard.all) < 60
 
 
-def test_an_invalid_publish_is_an_error_of_one_line(place: Place):
-    with bus_at(place, max_body=1000) as bus:
+def test_an_invalid_publish_is_an_error_of_one_line(backend: BlockingBackend):
+    with bus_at(backend, max_body=1000) as bus:
         for event_type, data, kind in (
             ("not a type", 1, ConfigError),
             ("a.b", object(), WireError),
@@ -331,8 +332,8 @@ def test_what_cannot_be_is_said_at_once():
 # -- a broker that has bad days
 
 
-def test_publishing_and_handling_continue_after_a_lost_connection(place: Place):
-    with bus_at(place) as bus:
+def test_publishing_and_handling_continue_after_a_lost_connection(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit")
 
@@ -345,17 +346,17 @@ def test_publishing_and_handling_continue_after_a_lost_connection(place: Place):
             return True
 
         for number in range(4):
-            eventually(partial(publish, number), "it is published")
+            eventually_sync(partial(publish, number), "it is published")
             heard.wait(number + 1)
-            place.cut()
+            backend.cut()
         assert {event.data for event in heard.all} == {0, 1, 2, 3}
 
 
-def test_while_the_broker_is_down_a_publish_fails_in_its_time_and_later_works(place: Place):
-    with bus_at(place) as bus:
+def test_while_the_broker_is_down_a_publish_fails_in_its_time_and_later_works(backend: BlockingBackend):
+    with bus_at(backend) as bus:
         s, heard = word(), Heard()
         bus.subscribe(f"{s}.#", heard.add, group="audit")
-        place.down()
+        backend.down()
 
         def is_down() -> bool:
             try:
@@ -365,23 +366,23 @@ def test_while_the_broker_is_down_a_publish_fails_in_its_time_and_later_works(pl
                 return True
             return False
 
-        eventually(is_down, "a publish fails")
+        eventually_sync(is_down, "a publish fails")
         late = Worker(lambda: bus.publish(f"{s}.late", "late"))
-        place.up()
+        backend.up()
         late.end()
-        eventually(lambda: "late" in [event.data for event in heard.all], "what was published is heard")
+        eventually_sync(lambda: "late" in [event.data for event in heard.all], "what was published is heard")
 
 
-def test_stop_and_disconnect_take_no_time_while_the_broker_is_down(place: Place):
-    bus = EventBus(place.url, "shop")
+def test_stop_and_disconnect_take_no_time_while_the_broker_is_down(backend: BlockingBackend):
+    bus = EventBus(backend.url, "shop")
     bus.connect()
     bus.subscribe(f"{word()}.#", print, group="audit")
     consuming = Worker(bus.start_consuming)
-    eventually(lambda: bool(bus._waits), "it waits")
-    place.down()
+    eventually_sync(lambda: bool(bus._waits), "it waits")
+    backend.down()
     try:
         bus.stop()
         consuming.end()
         bus.disconnect()
     finally:
-        place.up()
+        backend.up()

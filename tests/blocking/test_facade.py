@@ -17,9 +17,10 @@ from fogactors.blocking.facade import Wait
 from fogactors.blocking.loop import Loop, current
 from fogactors.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
+from tests.support.polling import eventually_sync
 
-from .conftest import Place
-from .support import Heard, Worker, assert_one_line, eventually, word
+from .conftest import BlockingBackend
+from .support import Heard, Worker, assert_one_line, word
 
 
 @pytest.mark.parametrize(
@@ -87,10 +88,10 @@ def no_exchange(kind: str, url: str, exchange: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["events", "tasks", "caller", "server"])
-def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(place: Place, kind: str):
+def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(backend: BlockingBackend, kind: str):
     exchange = f"{word()}.nowhere"
     with pytest.raises(TopologyMismatch, match=rf"exchange '?{exchange}.*run `fogactors topology apply`") as raised:
-        no_exchange(kind, place.url, exchange)
+        no_exchange(kind, backend.url, exchange)
     assert_one_line(raised.value)
 
 
@@ -119,7 +120,7 @@ def test_disconnect_ends_blocking_calls_that_wait_or_begin(delay_s: float | None
         bus.subscribe("#", print)
         waiting = [Worker(each) for each in (bus.start_consuming, server.start, queue.start_worker)]
         if delay_s is None:
-            eventually(lambda: all(each._waits for each in (bus, server, queue)), "they wait")
+            eventually_sync(lambda: all(each._waits for each in (bus, server, queue)), "they wait")
         else:
             time.sleep(delay_s)
     for each in waiting:
@@ -178,7 +179,7 @@ def test_a_signal_stops_all_waits_and_signal_handlers_are_restored(number: signa
         thread = Worker(server.start)
 
         def send() -> None:
-            eventually(lambda: bool(bus._waits and server._waits), "both wait")
+            eventually_sync(lambda: bool(bus._waits and server._waits), "both wait")
             signal.pthread_kill(threading.main_thread().ident or 0, number)
 
         sender = Worker(send)

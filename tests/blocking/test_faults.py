@@ -20,10 +20,11 @@ from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import AccessRefused, BusUnavailable, FogError
 from tests.integration.fog import Services
 from tests.integration.own import Own
+from tests.support.polling import eventually_sync
 
-from .conftest import RabbitPlace
+from .conftest import BlockingBackend
 from .programs import Programs
-from .support import Heard, Worker, assert_one_line, eventually, word
+from .support import Heard, Worker, assert_one_line, word
 
 pytestmark = pytest.mark.services
 
@@ -39,7 +40,7 @@ def faces(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
     ]
 
 
-def test_connect_waits_for_a_broker_that_is_down_and_no_longer_than_it_should(rabbit: RabbitPlace):
+def test_connect_waits_for_a_broker_that_is_down_and_no_longer_than_it_should(rabbit: BlockingBackend):
     rabbit.down()
     for face in faces(rabbit.url, 0.5):
         began = time.monotonic()
@@ -109,7 +110,7 @@ def test_a_missing_queue_is_an_error_at_once(services: Services):
 
 
 @pytest.mark.system
-def test_heartbeats_go_on_while_a_handler_blocks(rabbit: RabbitPlace, monkeypatch: pytest.MonkeyPatch):
+def test_heartbeats_go_on_while_a_handler_blocks(rabbit: BlockingBackend, monkeypatch: pytest.MonkeyPatch):
     """With one a second: the broker would close a connection that is silent for two."""
     quick = partial(fogactors.bus.amqp.AmqpBus, heartbeat_s=1)
     monkeypatch.setattr(fogactors.bus.amqp, "AmqpBus", quick)
@@ -128,7 +129,7 @@ def test_heartbeats_go_on_while_a_handler_blocks(rabbit: RabbitPlace, monkeypatc
         assert rabbit.proxy.accepted == before
 
 
-def test_publish_times_out_when_the_broker_stops_answering(rabbit: RabbitPlace):
+def test_publish_times_out_when_the_broker_stops_answering(rabbit: BlockingBackend):
     with EventBus(rabbit.url, "shop") as bus:
         rabbit.portal.call(rabbit.proxy.stall)
         try:
@@ -168,14 +169,14 @@ def test_a_restart_of_the_broker_loses_nothing_that_was_published(own: Own, kill
         heard.wait(20)
         anyio.run(partial(own.restart_broker, kill=kill))
         count = len(published)
-        eventually(lambda: len(published) > count + 20, "publishes go on")
+        eventually_sync(lambda: len(published) > count + 20, "publishes go on")
         done.set()
         publisher.end()
-        eventually(lambda: set(published) <= set(heard.all), "all is heard")
+        eventually_sync(lambda: set(published) <= set(heard.all), "all is heard")
         with RPCServer(own.services.amqp_url, f"{s}.rpc") as server, RPCClient(own.services.amqp_url) as client:
             server.register_handler(repr)
             serving = Worker(server.start)
-            eventually(lambda: _answers(client, server.service), "calls are answered")
+            eventually_sync(lambda: _answers(client, server.service), "calls are answered")
             server.stop()
             serving.end()
 
@@ -228,7 +229,7 @@ def test_a_signal_lets_the_handler_finish_and_the_rest_goes_to_the_next(
         assert [event.data for event in heard.wait(2)] == [1, 2]
 
 
-def test_a_signal_ends_it_while_the_broker_is_down(rabbit: RabbitPlace, programs: Programs):
+def test_a_signal_ends_it_while_the_broker_is_down(rabbit: BlockingBackend, programs: Programs):
     program = programs.start(CONSUMER, f"{word()}.#", RABBITMQ_URL=rabbit.url)
     program.until("ready")
     rabbit.down()

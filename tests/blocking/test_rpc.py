@@ -22,18 +22,19 @@ from fogactors.errors import (
     RemoteError,
 )
 from fogactors.wire import Policy, Queue
+from tests.support.polling import eventually_sync
 
-from .conftest import Place
-from .support import Heard, Worker, assert_one_line, eventually, word
+from .conftest import BlockingBackend
+from .support import Heard, Worker, assert_one_line, word
 
 
 @contextmanager
-def serving(place: Place, fn: Callable[..., Any], **options: Any) -> Iterator[RPCServer]:
-    with RPCServer(place.url, f"{word()}.rpc", **options) as server:
+def serving(backend: BlockingBackend, fn: Callable[..., Any], **options: Any) -> Iterator[RPCServer]:
+    with RPCServer(backend.url, f"{word()}.rpc", **options) as server:
         server.register_handler(fn)
         thread = Worker(server.start)
-        with RPCClient(place.url) as client:
-            eventually(lambda: is_served(client, server.service), "it serves")
+        with RPCClient(backend.url) as client:
+            eventually_sync(lambda: is_served(client, server.service), "it serves")
         yield server
         server.stop()
         thread.end()
@@ -53,12 +54,12 @@ def echo(request: Any) -> Any:
     return request
 
 
-def test_a_call_and_its_answer(place: Place):
+def test_a_call_and_its_answer(backend: BlockingBackend):
     def add(request: dict[str, int]) -> dict[str, int]:
         return {"result": request["a"] + request["b"]}
 
-    with serving(place, add) as server:
-        client = RPCClient(place.url)
+    with serving(backend, add) as server:
+        client = RPCClient(backend.url)
         client.connect()
         assert client.call(server.service, {"a": 5, "b": 3}, timeout=30) == {"result": 8}
         client.disconnect()
@@ -69,14 +70,14 @@ class Cost:
     usd: float
 
 
-def test_types_errors_and_the_conversation_go_both_ways(place: Place):
+def test_types_errors_and_the_conversation_go_both_ways(backend: BlockingBackend):
     def estimate(volume: float, material: str = "pla") -> Cost:
         return Cost(volume * {"pla": 2.0}[material])
 
     def who(request: Any) -> str | None:
         return correlation_id()
 
-    with serving(place, estimate) as server, serving(place, who) as other, RPCClient(place.url) as client:
+    with serving(backend, estimate) as server, serving(backend, who) as other, RPCClient(backend.url) as client:
         assert client.call(server.service, {"volume": 2}, returns=Cost) == Cost(4.0)
         with pytest.raises(RemoteError, match="tin") as raised:
             client.call(server.service, {"volume": 2, "material": "tin"})
@@ -85,14 +86,14 @@ def test_types_errors_and_the_conversation_go_both_ways(place: Place):
             assert client.call(other.service, None) == "request-7"
 
 
-def test_a_hundred_threads_call_at_once_without_waiting_for_each_other(place: Place):
+def test_a_hundred_threads_call_at_once_without_waiting_for_each_other(backend: BlockingBackend):
     together = threading.Barrier(100)
 
     def answer(request: int) -> int:
         together.wait(timeout=60)  # passes only when all hundred requests are in their handlers
         return request
 
-    with serving(place, answer) as server, RPCClient(place.url) as client:
+    with serving(backend, answer) as server, RPCClient(backend.url) as client:
         heard = Heard()
         threads = [
             Worker(lambda number=number: heard.add(client.call(server.service, number, timeout=60, returns=int)))
@@ -103,28 +104,28 @@ def test_a_hundred_threads_call_at_once_without_waiting_for_each_other(place: Pl
         assert sorted(heard.all) == list(range(100))
 
 
-def test_call_without_a_server_fails_before_its_timeout(place: Place):
-    with RPCClient(place.url) as client:
+def test_call_without_a_server_fails_before_its_timeout(backend: BlockingBackend):
+    with RPCClient(backend.url) as client:
         began = time.monotonic()
         with pytest.raises(NoSuchService, match="start a server"):
             client.call(f"{word()}.rpc", None, timeout=30)
         assert time.monotonic() - began < 10
 
 
-def test_no_answer_in_time(place: Place):
+def test_no_answer_in_time(backend: BlockingBackend):
     go = threading.Event()
 
     def slow(request: Any) -> None:
         if request == "slow":
             assert go.wait(20)
 
-    with serving(place, slow) as server, RPCClient(place.url) as client:
+    with serving(backend, slow) as server, RPCClient(backend.url) as client:
         with pytest.raises(CallTimeout, match=r"0\.3 s"):
             client.call(server.service, "slow", timeout=0.3)
         go.set()
 
 
-def test_no_more_threads_than_the_server_allows(place: Place):
+def test_no_more_threads_than_the_server_allows(backend: BlockingBackend):
     running, most, lock = 0, 0, threading.Lock()
 
     def count(request: Any) -> None:
@@ -136,13 +137,13 @@ def test_no_more_threads_than_the_server_allows(place: Place):
         with lock:
             running -= 1
 
-    with serving(place, count, concurrency=1) as server, RPCClient(place.url) as client:
+    with serving(backend, count, concurrency=1) as server, RPCClient(backend.url) as client:
         for each in [Worker(client.call, server.service, None) for _ in range(10)]:
             each.end()
     assert most == 1
 
 
-def test_a_stop_finishes_running_requests_and_the_server_can_start_again(place: Place):
+def test_a_stop_finishes_running_requests_and_the_server_can_start_again(backend: BlockingBackend):
     entered, go = threading.Event(), threading.Event()
 
     def slow(request: Any) -> str:
@@ -151,13 +152,13 @@ def test_a_stop_finishes_running_requests_and_the_server_can_start_again(place: 
             assert go.wait(10)
         return "done"
 
-    with RPCServer(place.url, f"{word()}.rpc") as server, RPCClient(place.url) as client:
+    with RPCServer(backend.url, f"{word()}.rpc") as server, RPCClient(backend.url) as client:
         server.handler(slow)
         for _ in range(2):
             entered.clear()
             go.clear()
             thread = Worker(server.start)
-            eventually(lambda: is_served(client, server.service), "it serves")
+            eventually_sync(lambda: is_served(client, server.service), "it serves")
             call = Worker(client.call, server.service, "slow")
             assert entered.wait(10)
             server.stop()
@@ -190,7 +191,7 @@ def test_a_server_needs_exactly_one_valid_handler():
 # -- a broker that has bad days
 
 
-def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(place: Place):
+def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(backend: BlockingBackend):
     entered, go = Heard(), threading.Event()
 
     def slow(request: Any) -> str:
@@ -199,10 +200,10 @@ def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(pl
             go.wait(20)
         return "done"
 
-    with serving(place, slow) as server, RPCClient(place.url) as client:
+    with serving(backend, slow) as server, RPCClient(backend.url) as client:
         calls = [Worker(client.call, server.service, "slow") for _ in range(3)]
         entered.wait(3)
-        place.cut()
+        backend.cut()
         began = time.monotonic()
         for each in calls:
             with pytest.raises(CallLost, match="may have been carried out"):
@@ -216,13 +217,13 @@ def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(pl
             except (NoSuchService, BusUnavailable):
                 return False
 
-        eventually(works, "both are back")
+        eventually_sync(works, "both are back")
 
 
-def test_while_the_broker_is_down_a_call_fails_in_its_time(place: Place):
-    with serving(place, echo) as server, RPCClient(place.url) as client:
+def test_while_the_broker_is_down_a_call_fails_in_its_time(backend: BlockingBackend):
+    with serving(backend, echo) as server, RPCClient(backend.url) as client:
         client.call(server.service, 1)
-        place.down()
+        backend.down()
 
         def is_down() -> bool:
             try:
@@ -234,24 +235,24 @@ def test_while_the_broker_is_down_a_call_fails_in_its_time(place: Place):
                 return True
             return False
 
-        eventually(is_down, "a call fails")
-        place.up()
-        eventually(lambda: is_served(client, server.service), "it works again")
+        eventually_sync(is_down, "a call fails")
+        backend.up()
+        eventually_sync(lambda: is_served(client, server.service), "it works again")
 
 
-def test_a_full_queue_refuses_tasks(place: Place):
+def test_a_full_queue_refuses_tasks(backend: BlockingBackend):
     service = f"{word()}.rpc"
-    place.limit(Queue(f"rpc.{service}", policy=Policy(max_length=2, overflow="reject-publish")))
+    backend.limit(Queue(f"rpc.{service}", policy=Policy(max_length=2, overflow="reject-publish")))
     go = threading.Event()
 
     def slow(request: Any) -> None:
         if request == "slow":
             assert go.wait(30)
 
-    with RPCServer(place.url, service, concurrency=1) as server, RPCClient(place.url) as client:
+    with RPCServer(backend.url, service, concurrency=1) as server, RPCClient(backend.url) as client:
         server.register_handler(slow)
         thread = Worker(server.start)
-        eventually(lambda: is_served(client, service), "it serves")
+        eventually_sync(lambda: is_served(client, service), "it serves")
 
         def is_refused() -> bool:
             try:
@@ -267,13 +268,13 @@ def test_a_full_queue_refuses_tasks(place: Place):
             ends = [each.end() for each in [Worker(is_refused) for _ in range(10)]]
             return any(ends)
 
-        eventually(one_of_ten_is_refused, "it refuses")
+        eventually_sync(one_of_ten_is_refused, "it refuses")
         go.set()
         server.stop()
         thread.end()
 
 
-def test_disconnect_in_mid_call_is_an_error_at_once(place: Place):
+def test_disconnect_in_mid_call_is_an_error_at_once(backend: BlockingBackend):
     entered, go = threading.Event(), threading.Event()
 
     def slow(request: Any) -> None:
@@ -281,8 +282,8 @@ def test_disconnect_in_mid_call_is_an_error_at_once(place: Place):
             entered.set()
             assert go.wait(20)
 
-    with serving(place, slow) as server:
-        client = RPCClient(place.url)
+    with serving(backend, slow) as server:
+        client = RPCClient(backend.url)
         client.connect()
         call = Worker(client.call, server.service, "slow")
         assert entered.wait(10)

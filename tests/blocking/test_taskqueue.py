@@ -35,20 +35,23 @@ from fogactors.errors import (
 )
 from fogactors.messaging import TaskQueue as AsyncTaskQueue
 from fogactors.wire import Policy, Queue
+from tests.support.polling import eventually_sync
 
-from .conftest import Place
-from .support import Heard, Worker, eventually, word
+from .conftest import BlockingBackend
+from .support import Heard, Worker, word
 
 TIMEOUT_S = 30.0
 
 
 @contextmanager
-def working(place: Place, prefetch_count: int = 2, **handlers: Callable[[QueueTask[Any]], Any]) -> Iterator[TaskQueue]:
+def working(
+    backend: BlockingBackend, prefetch_count: int = 2, **handlers: Callable[[QueueTask[Any]], Any]
+) -> Iterator[TaskQueue]:
     """One queue that is submitted to, and worked on by another of the same name."""
     name = f"{word()}.tasks"
     with (
-        TaskQueue(place.url, name, store=place.store) as queue,
-        TaskQueue(place.url, name, store=place.store) as worker,
+        TaskQueue(backend.url, name, store=backend.store) as queue,
+        TaskQueue(backend.url, name, store=backend.store) as worker,
     ):
         for task_type, handler in handlers.items():
             worker.register_handler(task_type, handler)
@@ -58,14 +61,14 @@ def working(place: Place, prefetch_count: int = 2, **handlers: Callable[[QueueTa
         thread.end()
 
 
-def test_a_task_its_result_and_what_its_handler_sees(place: Place):
+def test_a_task_its_result_and_what_its_handler_sees(backend: BlockingBackend):
     heard = Heard()
 
     def process_research(task: QueueTask[Any]) -> dict[str, Any]:
         heard.add(task)
         return {"results": [task.data["query"]]}
 
-    with working(place, research_paper=process_research) as queue:
+    with working(backend, research_paper=process_research) as queue:
         task_id = queue.submit(
             task_type="research_paper",
             data={"query": "3D printing failure detection"},
@@ -90,7 +93,7 @@ def test_a_task_its_result_and_what_its_handler_sees(place: Place):
         assert repr(task_id) == f"<Handle {task_id}>"
 
 
-def test_no_more_tasks_run_at_once_than_the_worker_allows(place: Place):
+def test_no_more_tasks_run_at_once_than_the_worker_allows(backend: BlockingBackend):
     running, most, lock, heard = 0, 0, threading.Lock(), Heard()
 
     def count(task: QueueTask[Any]) -> None:
@@ -103,7 +106,7 @@ def test_no_more_tasks_run_at_once_than_the_worker_allows(place: Place):
             running -= 1
         heard.add(task.data)
 
-    with working(place, prefetch_count=3, count=count) as queue:
+    with working(backend, prefetch_count=3, count=count) as queue:
         for number in range(12):
             queue.submit("count", number)
         heard.wait(12)
@@ -111,7 +114,7 @@ def test_no_more_tasks_run_at_once_than_the_worker_allows(place: Place):
     assert most == 3
 
 
-def test_the_guides_own_retry_logic(place: Place):
+def test_the_guides_own_retry_logic(backend: BlockingBackend):
     heard = Heard()
 
     def process_with_retry(task: QueueTask[str]) -> str:
@@ -129,7 +132,7 @@ def test_the_guides_own_retry_logic(place: Place):
             raise PermanentError("Max retries exceeded") from None
         return "done"
 
-    with working(place, work=process_with_retry) as queue:
+    with working(backend, work=process_with_retry) as queue:
         twice, never, hopeless = (queue.submit("work", data, max_retries=1) for data in ("twice", "never", "hopeless"))
         assert twice.result(TIMEOUT_S) == "done"
         for handle, says in ((never, "Max retries exceeded"), (hopeless, "it will never work")):
@@ -145,7 +148,7 @@ class Paper:
     pages: int = 10
 
 
-def test_types_progress_and_the_conversation(place: Place):
+def test_types_progress_and_the_conversation(backend: BlockingBackend):
     said, go = threading.Event(), threading.Event()
 
     def read(task: QueueTask[Paper]) -> Paper:
@@ -155,7 +158,7 @@ def test_types_progress_and_the_conversation(place: Place):
         assert correlation_id() == "request-7"
         return Paper(task.data.query, task.data.pages + 1)
 
-    with working(place, read=read) as queue:
+    with working(backend, read=read) as queue:
         with correlated("request-7"):
             handle = queue.submit("read", Paper("print failures"))
         assert said.wait(20)
@@ -169,9 +172,9 @@ def test_types_progress_and_the_conversation(place: Place):
             handle.result(TIMEOUT_S, returns=int)
 
 
-def test_queued_tasks_can_be_cancelled_and_a_key_makes_one_task(place: Place):
+def test_queued_tasks_can_be_cancelled_and_a_key_makes_one_task(backend: BlockingBackend):
     name = f"{word()}.tasks"
-    with TaskQueue(place.url, name, store=place.store) as queue:
+    with TaskQueue(backend.url, name, store=backend.store) as queue:
         one = queue.submit("work", 1, idempotency_key="order-7")
         two = queue.submit("work", 2, idempotency_key="order-7", priority=10)
         assert one == two
@@ -183,7 +186,7 @@ def test_queued_tasks_can_be_cancelled_and_a_key_makes_one_task(place: Place):
 
 
 @pytest.mark.services
-def test_without_a_store_tasks_run_and_results_are_unknown(rabbit: Place):
+def test_without_a_store_tasks_run_and_results_are_unknown(rabbit: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
     with TaskQueue(rabbit.url, name) as queue:
         queue.register_handler("work", lambda task: heard.add(task.data))  # after connect(), as in the guide
@@ -207,7 +210,7 @@ def is_stopping(queue: TaskQueue) -> bool:
     return "stopping" in queue.ask(states)
 
 
-def test_a_stop_finishes_running_tasks_and_hands_back_the_others(place: Place):
+def test_a_stop_finishes_running_tasks_and_hands_back_the_others(backend: BlockingBackend):
     entered, gates = Heard(), [threading.Event() for _ in range(3)]
 
     def slow(task: QueueTask[int]) -> int:
@@ -215,14 +218,14 @@ def test_a_stop_finishes_running_tasks_and_hands_back_the_others(place: Place):
         assert gates[task.data].wait(20)
         return task.data
 
-    with TaskQueue(place.url, f"{word()}.tasks", store=place.store) as queue:
+    with TaskQueue(backend.url, f"{word()}.tasks", store=backend.store) as queue:
         queue.handler("slow")(slow)
         handles = [queue.submit("slow", number) for number in range(3)]
         for begun in (1, 2):  # it can start again
             thread = Worker(queue.start_worker, 1)
             running = entered.wait(begun)[-1]
             queue.stop()
-            eventually(lambda: is_stopping(queue), "it takes no more")
+            eventually_sync(lambda: is_stopping(queue), "it takes no more")
             gates[running].set()
             thread.end()
             assert len(entered.all) == begun  # no other
@@ -236,25 +239,25 @@ def test_a_stop_finishes_running_tasks_and_hands_back_the_others(place: Place):
     assert sorted(entered.all) == [0, 1, 2]
 
 
-def test_a_worker_stops_while_the_connection_is_lost(place: Place):
+def test_a_worker_stops_while_the_connection_is_lost(backend: BlockingBackend):
     entered, go = Heard(), threading.Event()
 
     def blocks(task: QueueTask[int]) -> None:
         entered.add(task.data)
         go.wait(30)
 
-    with TaskQueue(place.url, f"{word()}.tasks", store=place.store) as queue:
+    with TaskQueue(backend.url, f"{word()}.tasks", store=backend.store) as queue:
         queue.register_handler("t", blocks)
         queue.submit("t", 1)
         thread = Worker(partial(queue.start_worker, 1))
         entered.wait(1)
         try:
             queue.stop()
-            eventually(lambda: is_stopping(queue), "it takes no more")
-            place.cut()
+            eventually_sync(lambda: is_stopping(queue), "it takes no more")
+            backend.cut()
             thread.end()
             handle = queue.submit("t", 2)
-            eventually(lambda: queue.size() == 2, "both wait")
+            eventually_sync(lambda: queue.size() == 2, "both wait")
             assert entered.all == [1]
         finally:
             go.set()
@@ -264,12 +267,12 @@ def test_a_worker_stops_while_the_connection_is_lost(place: Place):
         thread.end()
 
 
-def test_disconnect_ends_the_wait_for_a_result_at_once(place: Place):
-    queue = TaskQueue(place.url, f"{word()}.tasks", store=place.store)
+def test_disconnect_ends_the_wait_for_a_result_at_once(backend: BlockingBackend):
+    queue = TaskQueue(backend.url, f"{word()}.tasks", store=backend.store)
     with queue:
         handle = queue.submit("nobody.does.it")
         waits = [Worker(handle.result, 60), Worker(handle.outcome, 60)]
-        eventually(lambda: _waiting(queue) == 2, "both wait")
+        eventually_sync(lambda: _waiting(queue) == 2, "both wait")
         began = time.monotonic()
     for each in waits:
         with pytest.raises(SubmitterClosed, match="was closed"):
@@ -283,9 +286,9 @@ def _waiting(queue: TaskQueue) -> int:
     return sum(len(each) for each in held.inner.submitter._waiting.values())
 
 
-def test_a_handler_may_submit_and_publish(place: Place):
+def test_a_handler_may_submit_and_publish(backend: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
-    with TaskQueue(place.url, name, store=place.store) as queue, EventBus(place.url, "shop") as bus:
+    with TaskQueue(backend.url, name, store=backend.store) as queue, EventBus(backend.url, "shop") as bus:
 
         def first(task: QueueTask[str]) -> None:
             queue.submit("second", task.data)
@@ -307,11 +310,11 @@ def test_a_handler_may_submit_and_publish(place: Place):
         thread.end()
 
 
-def test_a_handler_may_wait_for_a_task_of_its_own_queue(place: Place):
+def test_a_handler_may_wait_for_a_task_of_its_own_queue(backend: BlockingBackend):
     def whole(_: QueueTask[Any]) -> int:
         return 2 * queue.submit("part").result(TIMEOUT_S)
 
-    with working(place, prefetch_count=1, whole=whole, part=lambda _: 4) as queue:
+    with working(backend, prefetch_count=1, whole=whole, part=lambda _: 4) as queue:
         assert queue.submit("whole").result(TIMEOUT_S) == 8
 
 
@@ -353,10 +356,10 @@ def test_what_cannot_be_is_said_at_once():
 # -- a broker that has bad days
 
 
-def test_a_full_queue_refuses_tasks(place: Place):
+def test_a_full_queue_refuses_tasks(backend: BlockingBackend):
     name = f"{word()}.tasks"
-    place.limit(Queue(f"work.{name}", policy=Policy(max_length=2, overflow="reject-publish")))
-    with TaskQueue(place.url, name, store=place.store) as queue:
+    backend.limit(Queue(f"work.{name}", policy=Policy(max_length=2, overflow="reject-publish")))
+    with TaskQueue(backend.url, name, store=backend.store) as queue:
 
         def submit() -> bool:
             try:
@@ -365,13 +368,13 @@ def test_a_full_queue_refuses_tasks(place: Place):
                 return True
             return False
 
-        eventually(submit, "it refuses")
+        eventually_sync(submit, "it refuses")
         assert queue.size() >= 2
 
 
-def test_submitting_and_working_continue_after_a_lost_connection(place: Place):
+def test_submitting_and_working_continue_after_a_lost_connection(backend: BlockingBackend):
     heard = Heard()
-    with working(place, work=lambda task: heard.add(task.data)) as queue:
+    with working(backend, work=lambda task: heard.add(task.data)) as queue:
 
         def submit(number: int) -> bool:
             try:
@@ -381,19 +384,19 @@ def test_submitting_and_working_continue_after_a_lost_connection(place: Place):
             return True
 
         for number in range(4):
-            eventually(partial(submit, number), "it is submitted")
+            eventually_sync(partial(submit, number), "it is submitted")
             heard.wait(number + 1)
-            place.cut()
+            backend.cut()
     assert set(heard.all) == {0, 1, 2, 3}
 
 
-def test_during_an_outage_a_submit_times_out_and_a_stop_is_immediate(place: Place):
+def test_during_an_outage_a_submit_times_out_and_a_stop_is_immediate(backend: BlockingBackend):
     heard, name = Heard(), f"{word()}.tasks"
-    with TaskQueue(place.url, name, store=place.store, publish_timeout_s=2) as queue:
+    with TaskQueue(backend.url, name, store=backend.store, publish_timeout_s=2) as queue:
         queue.register_handler("work", lambda task: heard.add(task.data))
         thread = Worker(queue.start_worker)
         queue.submit("work", "early").outcome(TIMEOUT_S)
-        place.down()
+        backend.down()
 
         def is_down() -> bool:
             try:
@@ -402,10 +405,10 @@ def test_during_an_outage_a_submit_times_out_and_a_stop_is_immediate(place: Plac
                 return True
             return False
 
-        eventually(is_down, "a submit fails")
+        eventually_sync(is_down, "a submit fails")
         queue.stop()
         thread.end()
-        place.up()
+        backend.up()
         thread = Worker(queue.start_worker)
 
         def is_up() -> bool:
@@ -415,7 +418,7 @@ def test_during_an_outage_a_submit_times_out_and_a_stop_is_immediate(place: Plac
                 return False
             return True
 
-        eventually(is_up, "it works again")
-        eventually(lambda: "late" in heard.all, "what was submitted is done")
+        eventually_sync(is_up, "it works again")
+        eventually_sync(lambda: "late" in heard.all, "what was submitted is done")
         queue.stop()
         thread.end()

@@ -14,9 +14,10 @@ from fogactors import RetryPolicy
 from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import BusUnavailable, CallLost, CallTimeout, NoSuchService
 from fogactors.messaging import subscriber
+from tests.support.polling import eventually_sync
 
-from .conftest import Place
-from .support import Heard, Worker, eventually, word
+from .conftest import BlockingBackend
+from .support import Heard, Worker, word
 
 
 class Blocks:
@@ -66,17 +67,17 @@ def call(client: RPCClient, server: RPCServer, request: Any, timeout: float = 20
             return False
         return True
 
-    eventually(answered, "it serves")
+    eventually_sync(answered, "it serves")
     return answers[0]
 
 
 # -- calls
 
 
-def test_a_thread_that_outlasts_its_caller_keeps_its_place(place: Place, caplog: pytest.LogCaptureFixture):
+def test_a_thread_that_outlasts_its_caller_keeps_its_place(backend: BlockingBackend, caplog: pytest.LogCaptureFixture):
     caplog.set_level("INFO", "fogactors.calls")
     blocks = Blocks()
-    with RPCServer(place.url, f"{word()}.rpc", concurrency=1) as server, RPCClient(place.url) as client:
+    with RPCServer(backend.url, f"{word()}.rpc", concurrency=1) as server, RPCClient(backend.url) as client:
         server.register_handler(blocks.request)
         with served(server):
             call(client, server, "ready")
@@ -84,7 +85,7 @@ def test_a_thread_that_outlasts_its_caller_keeps_its_place(place: Place, caplog:
                 with pytest.raises(CallTimeout):
                     client.call(server.service, request, timeout=timeout)
             assert blocks.entered.all == ["ready", "slow"]
-            eventually(lambda: caplog.text.count("expired") == 2, "the server has given both up as well")
+            eventually_sync(lambda: caplog.text.count("expired") == 2, "the server has given both up as well")
             again = Worker(client.call, server.service, "again")
             blocks.go.set()
             assert again.end() == "again"
@@ -93,11 +94,11 @@ def test_a_thread_that_outlasts_its_caller_keeps_its_place(place: Place, caplog:
     assert blocks.most == 1
 
 
-def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(place: Place):
+def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(backend: BlockingBackend):
     blocks = Blocks()
-    server = RPCServer(place.url, f"{word()}.rpc", concurrency=1, drain_s=0.1)
+    server = RPCServer(backend.url, f"{word()}.rpc", concurrency=1, drain_s=0.1)
     server.register_handler(blocks.request)
-    with RPCClient(place.url) as client:
+    with RPCClient(backend.url) as client:
         server.connect()
         with served(server):
             call(client, server, "ready")
@@ -110,7 +111,7 @@ def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(place:
         with served(server):
             with pytest.raises(CallTimeout):
                 call(client, server, "in vain", timeout=0.3)
-            place.cut()
+            backend.cut()
             with pytest.raises(CallTimeout):
                 call(client, server, "in vain", timeout=0.3)
             assert blocks.entered.all == ["ready", "slow"]
@@ -120,12 +121,12 @@ def test_an_abandoned_thread_keeps_its_place_after_a_stop_and_a_reconnect(place:
     assert blocks.most == 1
 
 
-def test_a_stop_hands_back_requests_that_wait_for_a_thread(place: Place):
+def test_a_stop_hands_back_requests_that_wait_for_a_thread(backend: BlockingBackend):
     blocks, others, service = Blocks(), Blocks(), f"{word()}.rpc"
     with (
-        RPCServer(place.url, service, concurrency=1, prefetch=2) as first,
-        RPCServer(place.url, service) as second,
-        RPCClient(place.url) as client,
+        RPCServer(backend.url, service, concurrency=1, prefetch=2) as first,
+        RPCServer(backend.url, service) as second,
+        RPCClient(backend.url) as client,
     ):
         first.register_handler(blocks.request)
         second.register_handler(others.request)
@@ -146,36 +147,36 @@ def test_a_stop_hands_back_requests_that_wait_for_a_thread(place: Place):
 # -- events
 
 
-def test_a_thread_that_exceeds_its_time_limit_keeps_its_place(place: Place):
+def test_a_thread_that_exceeds_its_time_limit_keeps_its_place(backend: BlockingBackend):
     s, blocks = word(), Blocks()
-    with EventBus(place.url, "shop") as bus:
+    with EventBus(backend.url, "shop") as bus:
         subscription = bus.subscribe(
             f"{s}.#", blocks.event, group="a", timeout=0.2, retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False)
         )
         for data in ("slow", 1, 2):
             bus.publish(f"{s}.one", data)
-        eventually(lambda: subscription.stats.retried == 1, "the first has failed")
+        eventually_sync(lambda: subscription.stats.retried == 1, "the first has failed")
         # Its retry is back after a second, and waits as the others do; that is no time of theirs.
         bus.publish(f"{s}.one", 3)
         stays_alone(blocks, 1.5)
-        place.cut()
+        backend.cut()
         stays_alone(blocks, 1.0)
         blocks.go.set()
         heard = blocks.entered.wait(5)
-        eventually(lambda: subscription.stats.handled == 4, "all are handled")
+        eventually_sync(lambda: subscription.stats.handled == 4, "all are handled")
     assert heard[0] == "slow"
     assert sorted(map(str, heard[1:])) == ["1", "2", "3", "slow"]
     assert blocks.most == 1
     assert subscription.stats.dead_lettered == 0
 
 
-def test_an_event_is_not_retried_while_its_first_run_continues(place: Place):
+def test_an_event_is_not_retried_while_its_first_run_continues(backend: BlockingBackend):
     s, blocks = word(), Blocks()
-    with EventBus(place.url, "shop") as bus:
+    with EventBus(backend.url, "shop") as bus:
         policy = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
         subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.2, concurrency=4, retry=policy)
         bus.publish(f"{s}.one", "slow")
-        eventually(lambda: subscription.stats.retried == 1, "it has failed")
+        eventually_sync(lambda: subscription.stats.retried == 1, "it has failed")
         stays_alone(blocks, 1.5)
         bus.publish(f"{s}.one", 1)
         assert blocks.entered.wait(2) == ["slow", 1]  # another has its place
@@ -183,18 +184,20 @@ def test_an_event_is_not_retried_while_its_first_run_continues(place: Place):
         assert blocks.entered.wait(3) == ["slow", 1, "slow"]
 
 
-def test_an_event_without_a_free_thread_goes_to_another_process(place: Place, monkeypatch: pytest.MonkeyPatch):
+def test_an_event_without_a_free_thread_goes_to_another_process(
+    backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch
+):
     """In time: before the broker takes back what was in hand for too long."""
     monkeypatch.setattr(subscriber, "longest_s", lambda: 1.0)
     s, blocks, heard = word(), Blocks(), Heard()
-    with EventBus(place.url, "shop") as bus, EventBus(place.url, "shop") as other:
+    with EventBus(backend.url, "shop") as bus, EventBus(backend.url, "shop") as other:
         once = RetryPolicy(attempts=1)
         stuck = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.5, retry=once)
         bus.publish(f"{s}.one", "slow")
-        eventually(lambda: stuck.stats.dead_lettered == 1, "the first is given up")
+        eventually_sync(lambda: stuck.stats.dead_lettered == 1, "the first is given up")
         for number in range(3):
             bus.publish(f"{s}.one", number)
-        eventually(lambda: stuck.stats.retried == 3, "they go back")
+        eventually_sync(lambda: stuck.stats.retried == 3, "they go back")
         other.subscribe(f"{s}.#", lambda event: heard.add((event.data, event.attempt)), group="a", timeout=0.5)
         assert sorted(heard.wait(3)) == [(0, 1), (1, 1), (2, 1)]  # no attempt was counted
         blocks.go.set()
@@ -202,13 +205,13 @@ def test_an_event_without_a_free_thread_goes_to_another_process(place: Place, mo
     assert stuck.stats.dead_lettered == 1
 
 
-def test_unsubscribe_does_not_wait_for_abandoned_threads(place: Place):
+def test_unsubscribe_does_not_wait_for_abandoned_threads(backend: BlockingBackend):
     s, blocks, heard = word(), Blocks(), Heard()
-    with EventBus(place.url, "shop") as bus:
+    with EventBus(backend.url, "shop") as bus:
         subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.2, retry=RetryPolicy(attempts=1))
         bus.publish(f"{s}.one", "slow")
         bus.publish(f"{s}.one", 1)
-        eventually(lambda: subscription.stats.dead_lettered == 1, "the first is given up")
+        eventually_sync(lambda: subscription.stats.dead_lettered == 1, "the first is given up")
         began = time.monotonic()
         subscription.unsubscribe()
         assert time.monotonic() - began < 5

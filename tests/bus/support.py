@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from uuid import uuid4
@@ -61,16 +60,6 @@ def work(n: Names, policy: Policy | None = None, **more: Policy) -> Topology:
         queues=tuple(Queue(n(name), policy=each) for name, each in queues.items()),
         bindings=tuple(Binding(n("x"), "k" if name == "q" else name, n(name)) for name in queues),
     )
-
-
-async def eventually(condition: Callable[[], bool | Awaitable[bool]]) -> None:
-    """Wait until it is true, asked again and again; fails when it stays false."""
-    with anyio.fail_after(DEADLINE_S):
-        while True:
-            found = condition()
-            if found if isinstance(found, bool) else await found:
-                return
-            await anyio.sleep(0.01)
 
 
 async def send(bus: Bus, n: Names, *bodies: bytes, key: str = "k") -> None:

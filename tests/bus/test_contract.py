@@ -15,9 +15,10 @@ from fogactors.bus import Bus, Message
 from fogactors.errors import MessageTooLarge, QueueMissing, Unroutable
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import QueueFamily
+from tests.support.polling import eventually
 
 from .conftest import OpenWorld
-from .support import Inbox, Names, bodies, eventually, send, work
+from .support import Inbox, Names, bodies, send, work
 
 pytestmark = pytest.mark.asyncio
 

@@ -11,9 +11,10 @@ import pytest
 from fogactors.bus import Death, Message
 from fogactors.errors import BusUnavailable, QueueFull, QueueMissing, Unroutable
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
+from tests.support.polling import eventually
 
 from .conftest import OpenWorld
-from .support import DEADLINE_S, Inbox, Names, bodies, eventually, ladder, limited, send, work
+from .support import DEADLINE_S, Inbox, Names, bodies, ladder, limited, send, work
 
 pytestmark = pytest.mark.asyncio
 

@@ -15,6 +15,7 @@ import pytest
 from fogactors import cli
 from fogactors.cli.common import state
 from fogactors.tasks.task import Registry, default_registry, task
+from tests.support.polling import eventually_sync
 
 TASKS = """
 import os
@@ -195,13 +196,6 @@ def wait_line(process: subprocess.Popen[str], text: str) -> None:
     raise AssertionError(f"{text!r} never came; exit code {process.wait()}")
 
 
-def wait_for(path: Path) -> None:
-    deadline = time.monotonic() + 15
-    while not path.exists():
-        assert time.monotonic() < deadline, f"{path} was not written in time"
-        time.sleep(0.01)
-
-
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_up_stops_on_a_signal_with_exit_0(here, number):
     process = start("up", "--no-live", "--memory")
@@ -218,7 +212,7 @@ def test_a_second_signal_ends_it_at_once(here, tmp_path):
     mark = tmp_path / "mark"
     process = start("submit", f"{here}.slow", f"mark={mark}", "seconds=30", "-i", here)
     try:
-        wait_for(mark)
+        eventually_sync(mark.exists, "the task started")
         process.send_signal(signal.SIGTERM)
         wait_line(process, "draining")
         deadline = time.monotonic() + 5
@@ -238,7 +232,7 @@ def test_a_thread_that_hangs_does_not_hold_the_exit(here, tmp_path, monkeypatch)
     mark = tmp_path / "mark"
     process = start("submit", f"{here}.slow", f"mark={mark}", "seconds=60", "-i", here)
     try:
-        wait_for(mark)
+        eventually_sync(mark.exists, "the task started")
         process.send_signal(signal.SIGTERM)
         assert process.wait(15) == 5
     finally:

@@ -16,7 +16,8 @@ import pytest
 
 from fogactors.errors import ConfigError
 from fogactors.runtime.discovery import data_directory
-from tests.cli.test_cli import start, wait_for, wait_line
+from tests.cli.test_cli import start, wait_line
+from tests.support.polling import eventually_sync
 
 TASKS = """
 import asyncio
@@ -202,7 +203,7 @@ def test_it_answers_the_calls_of_a_service(shop: subprocess.Popen[str]):
 
 def test_tasks_drain_before_the_resources_of_their_service_close(shop: subprocess.Popen[str], here: Path):
     fog("submit", "--service", "shop:shop", "drains", "--no-wait")
-    wait_for(here / "began")
+    eventually_sync((here / "began").exists, "the task started")
     shop.terminate()
     shop.communicate(timeout=20)
     assert (here / "ended").read_text() == "mark: True"

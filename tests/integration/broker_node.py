@@ -23,8 +23,8 @@ import psutil
 from fogactors.cluster.config import ClusterConfig
 from fogactors.cluster.ctl import Ctl
 from fogactors.cluster.server import environment
-from tests.integration.fog import until
 from tests.integration.tls import copy_into
+from tests.support.polling import eventually
 
 if TYPE_CHECKING:
     from tests.integration.brokers import Brokers
@@ -102,7 +102,7 @@ class Node:
     async def stop(self, timeout: float) -> int:
         """SIGTERM, as Swarm does; its exit code."""
         self.process.terminate()
-        await until(lambda: self.process.poll() is not None, f"the end of {self.name}", timeout)
+        await eventually(lambda: self.process.poll() is not None, f"the end of {self.name}", timeout)
         return self.process.returncode
 
     async def command(self, *words: str, code: int = 0) -> str:
@@ -161,7 +161,7 @@ class Node:
             found[:] = [node["uptime"] / 1000] if node and "uptime" in node else []
             return bool(found)  # a node that has just begun has no figures yet
 
-        await until(said, f"the uptime of {self.name}")
+        await eventually(said, f"the uptime of {self.name}")
         return found[0]
 
     async def replicas(self) -> dict[str, set[str]]:

@@ -27,7 +27,6 @@ from fogactors.store.client import RedisStore
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import PASSWORD, Node, Place
 from tests.integration.enter import folder_of_nodes
-from tests.integration.fog import until
 from tests.integration.lan import OUTSIDE, Lan
 from tests.integration.tls import TlsRedis, make_authority
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
@@ -35,6 +34,7 @@ from tests.services.releases import REDIS, rabbitmq_release
 from tests.services.roots import ensure_root
 from tests.services.routes import Chroot
 from tests.services.server import free_ports
+from tests.support.polling import eventually
 
 NAMES = ("fog1", "fog2", "fog3")
 FORMED_S = 150.0
@@ -136,7 +136,7 @@ class Brokers:
             rows = [node.events("BrokerStarted", "ClusterSettled")[-1] for node in self.nodes]
             return all(row["event"] == "ClusterSettled" and not row["missing"] for row in rows)
 
-        await until(settled, "every sentinel has settled", 60)
+        await eventually(settled, "every sentinel has settled", 60)
 
     def plans(self, since: dict[str, int]) -> set[str]:
         """The actions that were planned, beyond the first `since` of each node (`marks`); waits left out."""
@@ -169,7 +169,7 @@ class Brokers:
             found[:] = [node for node in self.nodes if node.name == master]
             return bool(found)
 
-        await until(there, "a master")
+        await eventually(there, "a master")
         return found[0]
 
     async def members(self) -> set[str]:
@@ -224,7 +224,7 @@ class Brokers:
                 return sent <= found.keys() and (await bus.inspect(queue)).ready == 0
 
             await bus.consume(queue, lambda each: found.update({each.body.decode(): each}), prefetch=10_000)
-            await until(empty, f"all of the {len(sent)} messages")
+            await eventually(empty, f"all of the {len(sent)} messages")
             for delivery in found.values():
                 await delivery.ack()
         return set(found)

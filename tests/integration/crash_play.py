@@ -29,7 +29,8 @@ from fogactors.tasks.times import utc_now
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
-from tests.integration.fog import Services, connected, open_store, until
+from tests.integration.fog import Services, connected, open_store
+from tests.support.polling import eventually
 from tests.tasks.crash_points import ROLE_NAMES
 from tests.tasks.crash_scenes import GIVEN_UP, SCENES
 
@@ -121,8 +122,8 @@ class Stage:
             for role in ROLE_NAMES:
                 points = schedule.crashes.get(role, [])
                 tasks.start_soon(self._host, msgspec.structs.replace(order, role=role), points)
-            await until(lambda: self._ended(scenes), f"the end of {schedule}")
-            await until(self._empty, f"empty queues after {schedule}")
+            await eventually(lambda: self._ended(scenes), f"the end of {schedule}")
+            await eventually(self._empty, f"empty queues after {schedule}")
             tasks.cancel_scope.cancel()
         most = self.crashes - crashes
         lines: list[str] = []

@@ -38,6 +38,7 @@ from fogactors.tasks.deadletter import UPDATE_TYPE
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM
+from tests.support.polling import eventually
 
 DEADLINE_S = 30.0
 """How long to wait for what must come. Never reached when the code is right, also on a busy machine."""
@@ -253,21 +254,10 @@ async def parked(services: Services) -> AsyncIterator[Callable[[str], Awaitable[
         await bus.consume(DLQ_STREAM, read, prefetch=1000, offset="first")
 
         async def letter(id_: str) -> DeadLetter:
-            await until(lambda: id_ in letters, f"the dead letter of {id_}, there are {sorted(letters)}")
+            await eventually(lambda: id_ in letters, f"the dead letter of {id_}, there are {sorted(letters)}")
             return letters[id_]
 
         yield letter
-
-
-async def until(condition: Callable[[], bool | Awaitable[bool]], what: str, timeout: float = DEADLINE_S) -> None:
-    """Wait until it is true, asked again and again; `what` is what the failure says."""
-    with anyio.move_on_after(timeout):
-        while True:
-            found = condition()
-            if found if isinstance(found, bool) else await found:
-                return
-            await anyio.sleep(0.02)
-    raise AssertionError(f"not within {timeout:g} s: {what}")
 
 
 @dataclass(frozen=True)
@@ -318,7 +308,7 @@ class Command:
             found[:] = [line for line in self.err.rpartition("\n")[0].splitlines() if text in line]
             return bool(found) or self.process.poll() is not None
 
-        await until(look, f"{text!r} from {self}", timeout)
+        await eventually(look, f"{text!r} from {self}", timeout)
         if not found:
             look()
         assert found, f"{text!r} never came from {self}"
@@ -326,7 +316,7 @@ class Command:
 
     async def wait(self, timeout: float = DEADLINE_S) -> Done:
         """Wait for its end."""
-        await until(lambda: self.process.poll() is not None, f"the end of {self}", timeout)
+        await eventually(lambda: self.process.poll() is not None, f"the end of {self}", timeout)
         return Done(self.process.returncode, self.out, self.err)
 
     async def stop(self, timeout: float = DEADLINE_S) -> Done:

@@ -9,7 +9,7 @@ import urllib.request
 import anyio.to_thread
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.integration.fog import until
+from tests.support.polling import eventually
 
 
 def free_port() -> int:
@@ -52,7 +52,7 @@ async def shows(port: int, wanted: dict[tuple[str, ...], float]) -> Scraped:
         return wanted.items() <= page.items()
 
     try:
-        await until(look, "the figures")
+        await eventually(look, "the figures")
     except AssertionError:
         found = {key: page.get(key) for key in wanted}
         raise AssertionError(f"wanted {wanted}, found {found} and {sorted({name for name, *_ in page})}") from None

@@ -32,10 +32,11 @@ from fogactors.wire import Queue, Topology, fog_topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User, user_definitions
 from fogactors.wire.topology import RESULTS_PENDING
 from fogactors.wire.work import work_queue
-from tests.integration.fog import Fog, Services, until
+from tests.integration.fog import Fog, Services
 from tests.integration.page import free_port, shows
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.store.walled import AclRedis
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -166,7 +167,7 @@ async def test_the_main_job_goes_its_way_each_role_under_a_user_of_its_own(fog: 
         listed = await fog.run("dlq", "list", "--json", **operator)
         return "no luck" in listed.out
 
-    await until(parked, f"the dead letter, in {reaper}")
+    await eventually(parked, f"the dead letter, in {reaper}")
     replayed = await fog.run("dlq", "replay", "--all", **operator)
     assert replayed.code == 0, replayed
 
@@ -203,7 +204,7 @@ async def test_what_was_submitted_can_be_cancelled_and_an_executor_paused_and_dr
     submitter, operator = walled.as_("submitter"), walled.as_("operator")
     args = json.dumps({"mark": str(tmp_path / "mark"), "until": str(tmp_path / "until")})
     sent = await fog.submit("hold", "--args", args, "--no-wait", **submitter)
-    await until((tmp_path / "mark").exists, f"the task runs, {sent} {executor}")
+    await eventually((tmp_path / "mark").exists, f"the task runs, {sent} {executor}")
     assert (await fog.run("where", sent.out.strip(), **submitter)).out.split()[1] == "running"
     assert (await fog.run("cancel", sent.out.strip(), **submitter)).code == 0
     refused = await fog.run("pause", **submitter)
@@ -285,7 +286,7 @@ async def test_events_go_from_one_user_to_another_and_each_may_do_its_side_only(
         group = await reader.subscribe("shop.order.*", fail_once, group=f"g{uuid4().hex[:6]}")
         await reader.subscribe("shop.#", lambda event: seen.append("live"))
         await maker.publish("shop.order.paid", {"id": 1})
-        await until(lambda: sorted(seen) == ["group 1", "group 2", "live"], f"the event, and once more; {seen}")
+        await eventually(lambda: sorted(seen) == ["group 1", "group 2", "live"], f"the event, and once more; {seen}")
         with pytest.raises(AccessRefused):
             await maker.subscribe("shop.#", print)
         with pytest.raises(AccessRefused):
@@ -363,7 +364,7 @@ async def test_the_users_of_a_service_may_do_all_that_it_does(fog: Fog, walled: 
     await worker.line(" is up ")
     done = await fog.run("submit", "--service", place, "all_of_it", "number=20", **walled.as_("app"))
     assert (done.code, done.out.strip()) == (0, "41"), f"{done} {worker}"
-    await until(lambda: "heard 20" in worker.out, f"the event, in {worker}")
+    await eventually(lambda: "heard 20" in worker.out, f"the event, in {worker}")
     assert (await worker.stop()).code == 0
 
 
@@ -389,7 +390,7 @@ async def test_a_worker_submits_and_replaces_runs_and_an_operator_controls_them(
     (fog.folder / f"{name}.py").write_text(SCHEDULED.format(name=name))
     login = walled.services.as_user(walled.users["worker"].name, walled.users["worker"].password)
     worker = fog.start("worker", f"{name}:service", services=replace(login, redis_url=walled.redis.url_of("worker")))
-    await until(lambda: "replaced" in worker.out, "a replaced run")
+    await eventually(lambda: "replaced" in worker.out, "a replaced run")
     assert (await fog.run("schedule", "pause", f"{name}/endless", **walled.as_("operator"))).code == 0
     assert "paused" in (await fog.run("schedule", "list", name, **walled.as_("operator"))).out
 

@@ -26,8 +26,9 @@ from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
 from fogactors.wire.topology import DLQ
 from tests.integration import worker_tasks as tasks
-from tests.integration.fog import Services, apply_topology, connected, submitting, until
+from tests.integration.fog import Services, apply_topology, connected, submitting
 from tests.integration.own import running, through
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -50,7 +51,7 @@ async def notices(services: Services, feed: str = "results.success") -> list[str
         ready = (await bus.inspect(feed)).ready
         deliveries = []
         await bus.consume(feed, deliveries.append, prefetch=1000)
-        await until(lambda: len(deliveries) == ready, f"{ready} notices")
+        await eventually(lambda: len(deliveries) == ready, f"{ready} notices")
         for delivery in deliveries:
             ids.append(decode(delivery.body, TaskResult).task_id)
             await delivery.ack()
@@ -66,11 +67,11 @@ async def test_what_a_killed_executor_had_in_hand_runs_again_soon_and_is_recorde
     first = await fog.executor()
     async with submitting(fog.services) as submitter:
         handle = await submitter.submit(tasks.wait_once, tmp_path)
-        await until((tmp_path / "run 1").exists, "the first run")
+        await eventually((tmp_path / "run 1").exists, "the first run")
         await fog.executor()
         killed = time.monotonic()
         first.kill9()
-        await until((tmp_path / "run 2").exists, "the second run", AGAIN_S)
+        await eventually((tmp_path / "run 2").exists, "the second run", AGAIN_S)
         took = time.monotonic() - killed
         result = await handle.outcome(AGAIN_S)
     assert took < AGAIN_S
@@ -85,14 +86,14 @@ async def test_the_late_end_of_one_that_was_taken_for_dead_is_a_duplicate(fog, t
         away = through(fog.services, proxy.port)
         late = await fog.executor(services=away, NODE__NAME="late")
         handle = await submitter.submit(tasks.wait_once, tmp_path)
-        await until((tmp_path / "run 1").exists, "the first run")
+        await eventually((tmp_path / "run 1").exists, "the first run")
         other = await fog.executor(NODE__NAME="other")
         proxy.stall()  # `late` hears nothing of its end
         await close_connections(fog.services, "late/")
         result = await handle.outcome(AGAIN_S)
         assert (result.worker, bytes(result.value)) == ("other/light", b"2")
         (tmp_path / "go").touch()
-        await until(lambda: bool(late.logged("DuplicateResult")), f"a duplicate from {late}")
+        await eventually(lambda: bool(late.logged("DuplicateResult")), f"a duplicate from {late}")
         [duplicate] = late.logged("DuplicateResult")
         assert duplicate["message_id"] == handle.id
         assert not other.logged("DuplicateResult")
@@ -111,7 +112,7 @@ async def close_connections(services: Services, name: str) -> None:
             if each.get("client_properties", {}).get("connection_name", "").startswith(name)
         ]
 
-    await until(lambda: len(named()) >= 2, f"the connections of {name}")
+    await eventually(lambda: len(named()) >= 2, f"the connections of {name}")
     for each in named():
         services.api("DELETE", f"/connections/{quote(each, safe='')}")
 
@@ -193,15 +194,15 @@ async def test_killed_between_a_retry_and_the_ack_it_runs_once_more_within_its_c
         first = await fog.executor(services=through(fog.services, proxy.port))
         await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S)  # so that its channels are open
         handle = await submitter.submit(tasks.fail, tmp_path)
-        await until((tmp_path / "run 1").exists, "the first run")
+        await eventually((tmp_path / "run 1").exists, "the first run")
         proxy.half_open()  # the confirm of the retry is lost
         (tmp_path / "go").touch()
-        await until(lambda: bool(retries), f"the retry of {first}")
+        await eventually(lambda: bool(retries), f"the retry of {first}")
         first.kill9()
         other = await fog.executor()
         outcome = await handle.outcome(AGAIN_S)
         assert (outcome.state, outcome.attempts) == ("failed", cap)
-        await until(lambda: bool(other.logged("DuplicateResult")), f"the other copy comes to its end in {other}")
+        await eventually(lambda: bool(other.logged("DuplicateResult")), f"the other copy comes to its end in {other}")
         assert (await notices(fog.services, "results.failed")).count(handle.id) == 1
     assert max(task.attempt for task in retries) == cap
     assert len(list(tmp_path.glob("run *"))) <= cap + 1
@@ -225,7 +226,7 @@ async def test_a_retry_that_is_not_taken_leaves_the_task_with_the_broker_which_d
     executor = await fog.executor(services=bare)
     async with submitting(bare) as submitter:
         handle = await submitter.submit(tasks.fail, tmp_path, 2)
-        await until((tmp_path / "run 1").exists, f"the first run in {executor}")
+        await eventually((tmp_path / "run 1").exists, f"the first run in {executor}")
         bare.api("DELETE", f"/exchanges/{quote(bare.vhost, safe='')}/retry.1")
         (tmp_path / "go").touch()
         outcome = await handle.outcome(AGAIN_S)
@@ -240,7 +241,7 @@ async def test_a_task_whose_retries_are_never_taken_is_given_up_as_it_was(fog, b
         handle = await submitter.submit(tasks.fail, tmp_path)
         letters: list[Delivery] = []
         await bus.consume(DLQ, letters.append, prefetch=1)
-        await until(lambda: bool(letters), f"{executor} gives the task up")
+        await eventually(lambda: bool(letters), f"{executor} gives the task up")
     letter = decode(letters[0].body, DeadLetter)
     assert (letter.reason, letter.origin) == ("worker_lost", "tasks.normal")
     assert (decode(letter.body, TaskMessage).id, decode(letter.body, TaskMessage).attempt) == (handle.id, 1)

@@ -19,7 +19,8 @@ from msgspec import Raw
 
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.client.tracker import THREAD
-from tests.integration.fog import Command, Fog, connected, submitting, until
+from tests.integration.fog import Command, Fog, connected, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -123,21 +124,21 @@ async def test_what_runs_is_cancelled_within_five_seconds(fog, kind):
     async with ticking(fog) as it:
         await it.executor()
         handle = await it.submit(kind)
-        await until(lambda: it.ticks > 0, "it runs")
+        await eventually(lambda: it.ticks > 0, "it runs")
         found = await handle.status()
         assert (found.state, found.attempts, found.name) == ("running", 1, f"{MODULE}.{kind}")
         await cancelled(handle, "running", THREAD if kind == "in_thread" else "")
         match kind:
             case "in_loop":
-                await until((it.folder / "ended").exists, "it was ended", WITHIN_S)
+                await eventually((it.folder / "ended").exists, "it was ended", WITHIN_S)
             case "in_process":
                 pid = int((it.folder / "pid").read_text())
-                await until(lambda: not psutil.pid_exists(pid), "its process was killed", WITHIN_S)
+                await eventually(lambda: not psutil.pid_exists(pid), "its process was killed", WITHIN_S)
             case _:
                 so_far = it.ticks
-                await until(lambda: it.ticks > so_far, "it runs on, as was said", WITHIN_S)
+                await eventually(lambda: it.ticks > so_far, "it runs on, as was said", WITHIN_S)
                 (it.folder / "stop").touch()
-                await until((it.folder / "ended").exists, "its own end", WITHIN_S)
+                await eventually((it.folder / "ended").exists, "its own end", WITHIN_S)
         assert (await handle.outcome(1)).state == "cancelled"
         assert (await handle.status()).state == "cancelled"
 
@@ -155,7 +156,7 @@ async def test_what_is_pending_or_delayed_is_cancelled_and_not_run_by_an_executo
         async def all_gone() -> bool:
             return not any([(await bus.inspect(queue)).ready for queue in ("tasks.normal", "retry.1")])
 
-        await until(all_gone, "both came to the executor")
+        await eventually(all_gone, "both came to the executor")
         assert await (await it.submit("once")).result(10) == 1
         assert it.ticks == 1  # the last one's
 
@@ -175,9 +176,9 @@ async def test_what_waits_for_its_next_attempt_is_cancelled(fog):
         async def has_come_back() -> bool:
             return await ready() == 0
 
-        await until(waits, "it waits for its second attempt")
+        await eventually(waits, "it waits for its second attempt")
         await cancelled(handle, "not held")
-        await until(has_come_back, "it is due")
+        await eventually(has_come_back, "it is due")
         assert await (await it.submit("once")).result(10) == 1
         assert it.ticks == 2  # one attempt, and the other task
         assert (await handle.outcome(1)).state == "cancelled"
@@ -191,7 +192,7 @@ async def test_the_commands(fog):
         assert submitted.code == 0
         running, done = it.submitter.handle(submitted.out.strip()), await it.submit("once")
         assert await done.result(10) == 1
-        await until(lambda: it.ticks > 1, "it runs")
+        await eventually(lambda: it.ticks > 1, "it runs")
 
         where = await fog.run("where", running.id)
         assert (where.code, where.err) == (0, "")
@@ -213,7 +214,7 @@ async def test_a_redis_that_is_away_is_said_and_the_executor_ends_the_task_all_t
     async with ticking(fog) as it:
         await it.executor()
         handle = await it.submit("in_loop")
-        await until(lambda: it.ticks > 0, "it runs")
+        await eventually(lambda: it.ticks > 0, "it runs")
         elsewhere = replace(fog.services, redis_url="redis://127.0.0.1:1/0")
         done = await fog.run("cancel", handle.id, services=elsewhere)
         assert (done.code, done.out, len(done.said)) == (1, "", 1)

@@ -13,7 +13,8 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from tests.integration.fog import Services, apply_topology, connected, until
+from tests.integration.fog import Services, apply_topology, connected
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
 
@@ -44,13 +45,13 @@ async def test_what_runs_finishes_in_the_drain_and_what_waits_goes_back(fog, tmp
     mark, go_on = tmp_path / "mark", tmp_path / "go_on"
     executor = await fog.executor(TIERS__LIGHT__SLOTS="1")
     first = fog.start_submit("hold", f"mark={mark}", f"until={go_on}")
-    await until(mark.exists, "the first task runs")
+    await eventually(mark.exists, "the first task runs")
     others = [fog.start_submit("add", f"a={n}") for n in range(3)]
     async with connected(fog.services) as bus:
         # One more of them is held by the executor, which looks ahead.
-        await until(lambda: depth(bus, "tasks.normal", 2), "two that wait")
+        await eventually(lambda: depth(bus, "tasks.normal", 2), "two that wait")
         executor.process.terminate()
-        await until(lambda: depth(bus, "tasks.normal", 3), "the third, handed back")
+        await eventually(lambda: depth(bus, "tasks.normal", 3), "the third, handed back")
     go_on.touch()
     assert (await executor.wait()).code == 0
     assert (await first.wait()).out == '"done"\n'
@@ -103,7 +104,7 @@ async def test_nobody_who_runs_it_is_a_timeout(fog):
     assert "no result of" in done.err
     await fog.executor("heavy")  # it waited in its queue all the while
     async with connected(fog.services) as bus:
-        await until(lambda: depth(bus, "tasks.normal.heavy", 0), "somebody who takes it")
+        await eventually(lambda: depth(bus, "tasks.normal.heavy", 0), "somebody who takes it")
 
 
 @pytest.mark.asyncio
@@ -123,12 +124,12 @@ async def test_the_demo_runs_its_executors_in_processes_and_loses_nothing(fog, t
 async def test_the_processes_of_a_demo_that_is_killed_end_as_well(fog, bare):
     await apply_topology(bare)
     demo = fog.start("demo", "--no-live", "--limit", "2000", services=bare)
-    await until(lambda: len(demo.children()) >= 4, f"its executors and the reaper: {demo}")
+    await eventually(lambda: len(demo.children()) >= 4, f"its executors and the reaper: {demo}")
     async with connected(bare) as bus:
-        await until(lambda: taken(bus), "work for them")
+        await eventually(lambda: taken(bus), "work for them")
     left = demo.children()
     demo.kill9()
-    await until(lambda: not any(map(alive, left)), f"the end of {left}")
+    await eventually(lambda: not any(map(alive, left)), f"the end of {left}")
 
 
 async def taken(bus) -> bool:

@@ -18,7 +18,8 @@ import pytest
 from fogactors import RPCClient, TaskQueue
 from fogactors.errors import CallTimeout, TaskExpired
 from tests.integration import clock_process
-from tests.integration.fog import DEADLINE_S, Fog, Services, submitting, until
+from tests.integration.fog import DEADLINE_S, Fog, Services, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -108,7 +109,7 @@ async def test_task_queues_and_calls_keep_their_times_also_without_a_store(servi
             async def runs(queue: TaskQueue, kind: str, **wishes: float) -> None:
                 mark = tmp_path / uuid4().hex
                 await queue.submit(kind, str(mark), **wishes)
-                await until(mark.exists, f"{kind} of {queue} with {wishes} has run")
+                await eventually(mark.exists, f"{kind} of {queue} with {wishes} has run")
 
             async def gives_up() -> None:
                 with pytest.raises(CallTimeout):

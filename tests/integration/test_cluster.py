@@ -21,8 +21,8 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import Node
 from tests.integration.brokers import Brokers
-from tests.integration.fog import until
 from tests.integration.page import free_port
+from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.alone]
@@ -51,7 +51,7 @@ async def test_three_blank_nodes_form_one_cluster(brokers):
     assert [each.members for each in status] == [each.running for each in status] == [names] * 3
     assert sum(row["action"] == "Bootstrap" for node in brokers.nodes for row in node.events("ClusterPlanned")) == 1
     assert await brokers.master() in names
-    await until(lambda: _is(brokers.members, names), "all of them are members in Redis")
+    await eventually(lambda: _is(brokers.members, names), "all of them are members in Redis")
     users = {each["name"] for each in await anyio.to_thread.run_sync(brokers.nodes[0].api, "/users")}
     assert users == {"admin", "sentinel", "worker1", "submitter", "reaper"}  # and no guest
     flags = await anyio.to_thread.run_sync(brokers.nodes[0].api, "/feature-flags")
@@ -105,10 +105,10 @@ async def test_behaviour_3_a_node_is_killed_at_500_messages_a_second(brokers, re
         async with anyio.create_task_group() as loads:
             for number in range(3):
                 loads.start_soon(load, number)
-            await until(lambda: len(confirmed) >= 1000, "a load")
+            await eventually(lambda: len(confirmed) >= 1000, "a load")
             node.kill9()
             before = len(confirmed)
-            await until(lambda: len(confirmed) >= before + 1000, "the others go on")
+            await eventually(lambda: len(confirmed) >= before + 1000, "the others go on")
             node.start()
             enough.set()
     await brokers.wait_whole()
@@ -127,11 +127,11 @@ async def test_the_master_lease_moves_when_its_holder_is_killed(brokers):
     async def moved() -> bool:
         return await brokers.master() not in (None, master.name)
 
-    await until(moved, "another master", timeout=6 + 10)
-    await until(lambda: _lacks(brokers.members, master.name), "who beats no more is no member", timeout=60)
+    await eventually(moved, "another master", timeout=6 + 10)
+    await eventually(lambda: _lacks(brokers.members, master.name), "who beats no more is no member", timeout=60)
     master.start()
     await brokers.wait_whole()
-    await until(lambda: _has(brokers.members, master.name), "it is a member again")
+    await eventually(lambda: _has(brokers.members, master.name), "it is a member again")
 
 
 @pytest.mark.parametrize("which", ["the master", pytest.param("another", marks=pytest.mark.slow)])
@@ -155,16 +155,16 @@ async def test_a_sentinel_lives_before_its_server_is_ready_with_it_and_reports_w
     node, port = brokers.nodes[2], free_port()
     node.kill9()
     others = dict.fromkeys((each.host for each in brokers.nodes[:2]), 1)
-    await until(lambda: _reports(brokers, others), "the others report that a node is down", 90)
+    await eventually(lambda: _reports(brokers, others), "the others report that a node is down", 90)
 
     node.start(PROBE__PORT=str(port), METRICS__INTERVAL_S="2")
-    await until(lambda: ask("livez", "127.0.0.1", port)["ok"], "it lives")
+    await eventually(lambda: ask("livez", "127.0.0.1", port)["ok"], "it lives")
     answer = ask("readyz", "127.0.0.1", port)  # at once: a node that has its data takes some seconds and no more
     assert not answer["ok"], answer
     await brokers.wait_whole()
-    await until(lambda: ask("readyz", "127.0.0.1", port)["ok"], f"ready: {ask('readyz', '127.0.0.1', port)}")
+    await eventually(lambda: ask("readyz", "127.0.0.1", port)["ok"], f"ready: {ask('readyz', '127.0.0.1', port)}")
     whole = dict.fromkeys((each.host for each in brokers.nodes), 0)
-    await until(lambda: _reports(brokers, whole), "all report that all is well", 90)
+    await eventually(lambda: _reports(brokers, whole), "all report that all is well", 90)
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ async def test_a_volume_lost_while_another_is_down_waits_for_it(brokers):
             "only when all others run" in row["why"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :]
         )
 
-    await until(waits, "it waits, and says for whom", timeout=60)
+    await eventually(waits, "it waits, and says for whom", timeout=60)
     assert not brokers.plans(marks) & DESTRUCTIVE
     down.start()
     await brokers.wait_whole()
@@ -220,7 +220,7 @@ async def test_a_power_cut_in_which_redis_stays_dead(brokers):
         assert await brokers.take_all(sent) == sent
     finally:
         await brokers.redis.restart()
-    await until(lambda: _is(brokers.members, {node.name for node in brokers.nodes}), "members again in Redis", 60)
+    await eventually(lambda: _is(brokers.members, {node.name for node in brokers.nodes}), "members again in Redis", 60)
     await brokers.node_of_master()
 
 
@@ -241,7 +241,7 @@ async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers)
         rows = [row for node in brokers.nodes for row in node.events("ClusterBlocked")[marks[node.name] :]]
         return any(f"run `fogactors cluster recover` on {survivor.name}" in row["why"] for row in rows)
 
-    await until(asked, "somebody is asked to decide", 120)
+    await eventually(asked, "somebody is asked to decide", 120)
     await survivor.command("cluster", "recover", "--yes")
     await brokers.wait_whole()
 
@@ -261,11 +261,11 @@ async def test_majority_down_destroys_nothing_and_says_so(brokers):
             last = [each for each in told if each.what == "quorum_lost" and each.seen_by == alone.name][-1:]
             return [each.on for each in last] == [on]
 
-        await until(lambda: lost(on=True), "quorum_lost is told", 60)
+        await eventually(lambda: lost(on=True), "quorum_lost is told", 60)
         said = next(each for each in told if each.what == "quorum_lost")
         assert all(node.name in said.detail for node in others)
         others[0].start()
-        await until(lambda: lost(on=False), "it is over when one is back", 120)
+        await eventually(lambda: lost(on=False), "it is over when one is back", 120)
     others[1].start()
     await brokers.wait_whole()
 
@@ -279,7 +279,7 @@ async def test_forgotten_while_it_kept_its_data(brokers):
     node, peer, _ = brokers.nodes
     marks = brokers.marks()
     node.kill9()
-    await until(lambda: _lacks(peer.running, node.name), "its peers see that it is gone")
+    await eventually(lambda: _lacks(peer.running, node.name), "its peers see that it is gone")
     await peer.ctl.forget(node.name, via=peer.name)
     node.start(CLUSTER__FORGOTTEN_S="10")
     await brokers.wait_whole()
@@ -318,7 +318,7 @@ async def test_two_that_are_told_to_stop_at_once_go_one_after_the_other(brokers)
             ended[:] = [node for node in both if node.process.poll() is not None]
             return bool(ended)
 
-        await until(one_ended, "one has stopped", 150)
+        await eventually(one_ended, "one has stopped", 150)
         for node in ended:
             assert node.process.returncode == 0
             node.start()

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from tests.integration.brokers import Brokers
-from tests.integration.fog import until
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.slow]
 
@@ -34,7 +34,7 @@ async def _forms_and_joins(brokers: Brokers) -> None:
     assert await brokers.take_all(sent) == sent
 
     names = {each.name for each in brokers.nodes}
-    await until(partial(_sentinels, brokers, names), "each sentinel is on the bus, over TLS", 60)
+    await eventually(partial(_sentinels, brokers, names), "each sentinel is on the bus, over TLS", 60)
     with pytest.raises((aiormq.AMQPError, OSError)):
         await aiormq.connect(node.amqp_url)
 

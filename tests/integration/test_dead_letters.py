@@ -15,7 +15,8 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus import Message
-from tests.integration.fog import Fog, connected, open_store, parked, submitting, until
+from tests.integration.fog import Fog, connected, open_store, parked, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -159,7 +160,7 @@ async def test_fields_of_a_newer_version_survive_a_retry(fog, content_type):
         await bus.consume(spy, lambda each: seen.append(codec.decode(each.body)), prefetch=10)
         await bus.publish("tasks.direct", "normal", Message(codec.encode(fields), "task", "", content_type))
         assert await submitter.handle(id_).result(20) == "at last"
-        await until(lambda: bool(seen), "the retry")
+        await eventually(lambda: bool(seen), "the retry")
     (again,) = seen
     assert (again["schema"], again["tenant"], again["attempt"]) == ("task/2", fields["tenant"], 2)
     assert mark.read_text() == "xx"

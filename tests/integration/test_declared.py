@@ -19,7 +19,8 @@ from fogactors.messaging.event import group_queue
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.access import User, user_definitions
 from fogactors.wire.topology import EVENTS
-from tests.integration.fog import Done, Services, connected, until
+from tests.integration.fog import Done, Services, connected
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions]
 
@@ -129,7 +130,7 @@ async def _hold(services: Services) -> None:
             async def so() -> bool:
                 return (await bus.inspect(queue)).ready == count
 
-            await until(so, f"{count} in {queue}")
+            await eventually(so, f"{count} in {queue}")
 
         await bus.declare(Topology(queues=(Queue("other"),), bindings=(Binding("shop.events", "#", "other"),)))
         await bus.publish("shop.events", "order.paid", Message(b"1"))
@@ -185,7 +186,7 @@ async def _use(shop: Services, audit: Services) -> None:
         await reading.subscribe("#", take, queue="shop.orders")
         await reading.subscribe("order.#", take, group="audit")
         await publishing.publish("order.paid")
-        await until(lambda: len(came) == 2, "it came by the declared queue and by the group's")
+        await eventually(lambda: len(came) == 2, "it came by the declared queue and by the group's")
         with pytest.raises(AccessRefused):
             await publishing.subscribe("#", take, queue="shop.orders")
         with pytest.raises(AccessRefused):

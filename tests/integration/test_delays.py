@@ -15,8 +15,9 @@ from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.retry import step_for
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 from tests.integration import worker_tasks as tasks
-from tests.integration.fog import Fog, Services, connected, submitting, until
+from tests.integration.fog import Fog, Services, connected, submitting
 from tests.integration.own import Own
+from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -82,7 +83,7 @@ async def until_waiting(services: Services, steps: Counter[int]) -> None:
     async def all_there() -> bool:
         return await long_steps(services) == steps
 
-    await until(all_there, f"delays that wait: {steps}")
+    await eventually(all_there, f"delays that wait: {steps}")
 
 
 def only_long(steps: Counter[int]) -> Counter[int]:

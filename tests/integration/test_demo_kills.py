@@ -17,8 +17,9 @@ import redis.asyncio
 from fogactors.messages import PRIORITIES, TaskResult
 from fogactors.wire import decode
 from fogactors.wire.topology import task_queue
-from tests.integration.fog import Command, Fog, Services, connected, until
+from tests.integration.fog import Command, Fog, Services, connected
 from tests.integration.own import Own
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
@@ -61,16 +62,18 @@ async def test_a_killed_executor_and_a_killed_broker_lose_nothing_and_record_not
     urls = ("--amqp", own.broker.amqp_url, "--redis", own.redis.url)
     demo = fog.start("demo", str(folder), *urls, "--out", str(out), "--no-live", "--json")
     done = share_done(out)
-    await until(lambda: done() > 0.2 or demo.process.poll() is not None, f"a fifth of the work of {demo}", JOB_S)
+    await eventually(lambda: done() > 0.2 or demo.process.poll() is not None, f"a fifth of the work of {demo}", JOB_S)
     assert demo.process.poll() is None, str(demo)
     [victim] = executors(demo, "heavy")
-    await until(lambda: busy(own, "heavy"), "deliveries to it without an ack")
+    await eventually(lambda: busy(own, "heavy"), "deliveries to it without an ack")
     victim.kill()
     executor_killed_at = done()
-    await until(lambda: [each.pid for each in executors(demo, "heavy")] not in ([], [victim.pid]), "its replacement")
+    await eventually(
+        lambda: [each.pid for each in executors(demo, "heavy")] not in ([], [victim.pid]), "its replacement"
+    )
 
-    await until(lambda: done() > max(0.45, executor_killed_at + 0.1), "more of the work", JOB_S)
-    await until(lambda: busy(own, "heavy"), "deliveries without an ack")
+    await eventually(lambda: done() > max(0.45, executor_killed_at + 0.1), "more of the work", JOB_S)
+    await eventually(lambda: busy(own, "heavy"), "deliveries without an ack")
     await own.broker.kill9()
     broker_killed_at = done()
     boot = await own.broker.restart()
@@ -122,6 +125,6 @@ async def each_recorded_once(own: Own) -> None:
             await bus.consume(
                 queue, lambda delivery: ids.append(decode(delivery.body, TaskResult).task_id), prefetch=10_000
             )
-            await until(lambda ready=ready: len(ids) == ready, f"{ready} notices, there are {len(ids)}")
+            await eventually(lambda ready=ready: len(ids) == ready, f"{ready} notices, there are {len(ids)}")
     assert len(ids) == len(set(ids))
     assert {f"fog:result:{id_}".encode() for id_ in ids} <= set(keys)

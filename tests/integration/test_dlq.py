@@ -25,7 +25,8 @@ from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM
-from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, own_vhost, submitting, until
+from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, own_vhost, submitting
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
 
@@ -67,7 +68,7 @@ async def indexed(services: Services, **states: str) -> None:
         return {key.replace("_", "-"): state for key, state in states.items()} == found
 
     async with open_store(services) as store:
-        await until(as_wanted, f"an index of {states}")
+        await eventually(as_wanted, f"an index of {states}")
 
 
 async def listed(fog: Fog, *words: str) -> list[dict]:
@@ -82,7 +83,7 @@ async def queued(services: Services, queue: str = "tasks.normal") -> list[str]:
     async with connected(services) as bus:
         ready = (await bus.inspect(queue)).ready
         consumer = await bus.consume(queue, got.append, prefetch=1000)
-        await until(lambda: len(got) == ready, f"{ready} tasks")
+        await eventually(lambda: len(got) == ready, f"{ready} tasks")
         for delivery in got:
             await delivery.ack()
         await consumer.close()
@@ -130,7 +131,7 @@ async def test_list_show_edit_and_replay_until_it_succeeds(fog):
                 record = await store.result(handle.id)
                 return record is not None and record.state == "succeeded"
 
-            await until(succeeded, "the edited task")
+            await eventually(succeeded, "the edited task")
             record = await store.result(handle.id)
             assert (bytes(record.value), record.generation) == (b"7", 1)
 
@@ -150,7 +151,7 @@ async def test_what_fails_again_is_parked_again_and_keeps_its_id(fog):
     await fog.role("dlq-reaper")
     await fog.executor()
     assert (await fog.submit("fails")).code == 1
-    await until(lambda: listed_count(fog, 1), "the letter")
+    await eventually(lambda: listed_count(fog, 1), "the letter")
     [row] = await listed(fog)
     assert (await fog.run("dlq", "replay", "--all", "--rate", "0")).out == "replayed 1\n"
 
@@ -158,7 +159,7 @@ async def test_what_fails_again_is_parked_again_and_keeps_its_id(fog):
         letters = await listed(fog)
         return bool(letters) and letters[0]["generation"] == 1
 
-    await until(came_back, "the second generation")
+    await eventually(came_back, "the second generation")
     assert [each["id"] for each in await listed(fog, "--state", "all")] == [row["id"]]
 
 
@@ -188,7 +189,7 @@ async def test_a_replay_brings_events_and_tasks_of_queues_back_to_where_they_cam
         task = await queue.submit("ship", 8, priority=9)
         assert (await task.outcome(timeout=20)).state == "failed"
         letter = f"{event.event_id}@events.audit.shop.#"
-        await until(lambda: listed_count(fog, 2), "both letters")
+        await eventually(lambda: listed_count(fog, 2), "both letters")
         rows = {row["id"]: row for row in await listed(fog)}
         assert {id_: (row["queue"], row["reason"]) for id_, row in rows.items()} == {
             letter: ("events.audit.shop.#", "failed"),
@@ -197,13 +198,13 @@ async def test_a_replay_brings_events_and_tasks_of_queues_back_to_where_they_cam
         broken = False
         replayed = await fog.run("dlq", "replay", "--all")
         assert (replayed.code, replayed.out, replayed.err) == (0, "replayed 2\n", "")
-        await until(lambda: len(got) == 3, f"each once more, {got}")
+        await eventually(lambda: len(got) == 3, f"each once more, {got}")
         assert sorted(got) == [("group", 7), ("other", 7), ("queue", 8)]
 
         async def succeeded() -> bool:
             return (await task.outcome(timeout=5)).state == "succeeded"
 
-        await until(succeeded, "the record of the replay")
+        await eventually(succeeded, "the record of the replay")
         assert await task.result(timeout=1) == "queue"
     assert await listed(fog) == []
 
@@ -226,7 +227,7 @@ async def test_a_replay_that_is_interrupted_goes_on_and_replays_nothing_twice(fo
         async def some() -> bool:
             return (await bus.inspect("tasks.normal")).ready >= 3
 
-        await until(some, "a few that are replayed")
+        await eventually(some, "a few that are replayed")
     first.process.send_signal(signal.SIGINT)
     done = await first.wait()
     assert done.code == 1
@@ -256,13 +257,13 @@ async def test_to_look_changes_no_delivery_count_and_takes_nothing(fog):
         assert await bus.inspect(DLQ) == before
         got, stream = [], []
         consumer = await bus.consume(DLQ, got.append, prefetch=1)
-        await until(lambda: bool(got), "the letter in dlq")
+        await eventually(lambda: bool(got), "the letter in dlq")
         assert not got[0].delivery_count
         assert not got[0].redelivered
         await consumer.close()
         await publish_dead_letter(bus, DLQ_STREAM, letter_of("last"), timeout=10)
         consumer = await bus.consume(DLQ_STREAM, stream.append, prefetch=100, offset="first")
-        await until(lambda: bool(stream) and decode(stream[-1].body, DeadLetter).id == "last", "the stream's end")
+        await eventually(lambda: bool(stream) and decode(stream[-1].body, DeadLetter).id == "last", "the stream's end")
         assert [delivery.offset for delivery in stream] == [0, 1, 2]  # and nothing was appended in between
         await consumer.close()
 

@@ -17,7 +17,8 @@ from msgspec import Raw
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.wire.topology import DLQ
-from tests.integration.fog import Command, Fog, apply_topology, connected, own_vhost, submitting, until
+from tests.integration.fog import Command, Fog, apply_topology, connected, own_vhost, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
@@ -68,13 +69,13 @@ async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(
         marks = [tmp_path / f"holds {n}" for n in range(4)]
         fit = [await submit(submitter, fog, "hold", mark=mark, until=soon) for mark in marks[:2]]
         held = [await submit(submitter, fog, "hold", mark=mark, until=go) for mark in marks[2:]]
-        await until(lambda: all(mark.exists() for mark in marks), f"all slots are taken, by {leaving}")
+        await eventually(lambda: all(mark.exists() for mark in marks), f"all slots are taken, by {leaving}")
         load = [await submit(submitter, fog, "append", path=tmp_path / "load", line=f"{n}") for n in range(20)]
         staying = await executor("staying")
 
         began = time.monotonic()
         leaving.process.terminate()
-        await until(lambda: bool(leaving.logged("TaskRequeued")), f"it drains: {leaving}")
+        await eventually(lambda: bool(leaving.logged("TaskRequeued")), f"it drains: {leaving}")
         soon.touch()
         await anyio.sleep(NOTHING_NEW_S)  # the time that it has
         late = [await submit(submitter, fog, "append", path=tmp_path / "late", line=f"{n}") for n in range(20)]
@@ -90,7 +91,9 @@ async def test_under_load_what_fits_finishes_and_the_rest_starts_elsewhere_soon(
         assert len(gave_back) > len(held), "what waited in its hands goes back as well"
         for id_, line in gave_back.items():
             handle = submitter.handle(id_)
-            await until(lambda handle=handle: bool(runs(staying, handle)), f"{id_} starts on {staying}", ELSEWHERE_S)
+            await eventually(
+                lambda handle=handle: bool(runs(staying, handle)), f"{id_} starts on {staying}", ELSEWHERE_S
+            )
             assert at(runs(staying, handle)[0]) - at(line) < timedelta(seconds=ELSEWHERE_S)
         go.touch()
         for handle in (*held, *load, *late):
@@ -106,13 +109,13 @@ async def test_a_task_that_is_handed_back_more_often_than_the_limit_is_still_at_
         now = await executor("n0", 0.1)
         handle = await submit(submitter, fog, "hold", mark=mark, until=go)
         for number in range(CRASHES_ALLOWED + 2):
-            await until(mark.exists, f"it runs in {now}")
+            await eventually(mark.exists, f"it runs in {now}")
             following = await executor(f"n{number + 1}", 0.1)
             mark.unlink()
             assert (await now.stop()).code == 0
             assert [line["message_id"] for line in now.logged("TaskRequeued")] == [handle.id]
             now = following
-        await until(mark.exists, f"it runs in {now}")
+        await eventually(mark.exists, f"it runs in {now}")
         assert [line["attempt"] for line in runs(now, handle)] == [1]
         go.touch()
         outcome = await handle.outcome(5)
@@ -125,11 +128,11 @@ async def test_an_order_to_drain_does_what_a_signal_does(fog, executor, tmp_path
     mark, go = tmp_path / "mark", tmp_path / "go"
     async with submitting(fog.services) as submitter:
         handle = await submit(submitter, fog, "hold", mark=mark, until=go)
-        await until(mark.exists, f"it runs in {leaving}")
+        await eventually(mark.exists, f"it runs in {leaving}")
         staying = await executor("staying")
         assert (await fog.run("drain", "leaving")).code == 0
         assert (await leaving.wait()).code == 0, leaving
-        await until(lambda: bool(runs(staying, handle)), f"it starts on {staying}", ELSEWHERE_S)
+        await eventually(lambda: bool(runs(staying, handle)), f"it starts on {staying}", ELSEWHERE_S)
         go.touch()
         outcome = await handle.outcome(5)
         assert (outcome.state, outcome.worker, outcome.attempts) == ("succeeded", "staying/light", 1)

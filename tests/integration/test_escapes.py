@@ -13,8 +13,9 @@ from fogactors.bus import Message
 from fogactors.messages import DeadLetter, ErrorInfo, Heartbeat
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire.topology import DLX, TASKS
-from tests.integration.fog import Fog, Services, connected, open_store, until
+from tests.integration.fog import Fog, Services, connected, open_store
 from tests.services import RedisServer
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
 
@@ -57,7 +58,7 @@ async def plant(fog: Fog) -> None:
         out = (await fog.run("status", "--json")).out
         return "nobody takes it" in out and "TASK" in out
 
-    await until(is_counted, "the message and the dead letter")
+    await eventually(is_counted, "the message and the dead letter")
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)], ids=["text", "json"])

@@ -11,8 +11,8 @@ from fogactors.core import ActorExited
 from fogactors.tasks.events import ConsumerStalled, TaskFinished, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
-from tests.integration.fog import until
 from tests.integration.own import Own, consumers, monotonic, running
+from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -116,5 +116,5 @@ async def test_a_consumer_that_the_broker_has_forgotten_is_replaced(own, record_
         async def one_is_left() -> bool:
             return await consumers(own.services, "tasks.normal") == {"tasks.normal": 1}
 
-        await until(one_is_left, "the old channel is closed")
+        await eventually(one_is_left, "the old channel is closed")
         assert not system.recorder.of(ActorExited)

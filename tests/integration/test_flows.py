@@ -8,8 +8,9 @@ import pytest
 
 from fogactors import FlowHandle, chain, gather
 from fogactors.errors import TaskFailed
-from tests.integration.fog import Fog, until
+from tests.integration.fog import Fog
 from tests.integration.test_up_killed import begin, kill
+from tests.support.polling import eventually
 from tests.tasks.flows.shop import fail, poison, report, shop, slowly, times, total, write_total
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -36,7 +37,7 @@ async def wait_progress(handle: FlowHandle[int], share: float) -> None:
         status = await handle.status()
         return status.has_ended or status.progress >= share
 
-    await until(is_reached, f"{share:.0%} of the steps", timeout=60)
+    await eventually(is_reached, f"{share:.0%} of the steps", timeout=60)
 
 
 @pytest.mark.also_up

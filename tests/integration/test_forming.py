@@ -9,8 +9,8 @@ import pytest
 
 from tests.integration.broker_node import Node
 from tests.integration.brokers import Brokers
-from tests.integration.fog import until
 from tests.services.releases import RABBITMQ
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
@@ -31,7 +31,7 @@ async def test_no_second_cluster_forms_when_the_first_node_crashes(blank):
     def alone() -> bool:
         return any("did not find the cluster" in row["error"] for row in joiner.events("ActorExited"))
 
-    await until(alone, "its broker is alone", 150)
+    await eventually(alone, "its broker is alone", 150)
     first.start()
 
     await _one_cluster(blank)
@@ -44,7 +44,7 @@ async def test_the_power_fails_while_a_node_is_a_member_already_and_does_not_kno
     async def is_member() -> bool:
         return joiner.name in (await first.ctl.status()).members
 
-    await until(is_member, "the first node has made it a member", 60)
+    await eventually(is_member, "the first node has made it a member", 60)
     for node in blank.nodes:
         node.kill9()
     assert not joiner.events("ClusterSettled")
@@ -66,7 +66,7 @@ async def _who_joins(blank: Brokers) -> tuple[Node, Node]:
         )
         return bool(found)
 
-    await until(joins, "somebody joins", 90)
+    await eventually(joins, "somebody joins", 90)
     return found[0]
 
 

@@ -16,7 +16,8 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
 from tests.integration import worker_tasks as tasks
-from tests.integration.fog import apply_topology, connected, own_vhost, submitting, until
+from tests.integration.fog import apply_topology, connected, own_vhost, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
@@ -70,13 +71,13 @@ async def test_delays_that_end_in_a_full_queue_hold_up_no_other_queues(services,
         async def are_over() -> bool:
             return (await bus.inspect("retry.1")).ready == 0
 
-        await until(are_over, "the delays are over")
+        await eventually(are_over, "the delays are over")
         await bus.consume("tasks.normal", arrived, prefetch=100)
         took: list[float] = []
         for _ in range(PROBES):
             began = time.monotonic()
             handle = await submitter.submit(tasks.nap.options(delay_s=1), 0)
-            await until(lambda handle=handle: handle.id in probes, "a delay of one second", 1 + LATE_S)
+            await eventually(lambda handle=handle: handle.id in probes, "a delay of one second", 1 + LATE_S)
             took.append(probes[handle.id] - began)
         assert waited == {"retry.1"}, "an executor learns from it on which step a task has waited"
         record_property("seconds", [round(each, 2) for each in took])
@@ -88,4 +89,4 @@ async def test_delays_that_end_in_a_full_queue_hold_up_no_other_queues(services,
         async def all_are_there() -> bool:
             return (await bus.inspect(FULL)).ready == taken + STUCK
 
-        await until(all_are_there, f"{taken} + {STUCK} in {FULL}")
+        await eventually(all_are_there, f"{taken} + {STUCK} in {FULL}")

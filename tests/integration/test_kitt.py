@@ -21,7 +21,8 @@ from fogactors.errors import NoSuchService
 from fogactors.ops.topology import apply_topology
 from fogactors.wire import Policy, fog_topology
 from fogactors.wire.work import declared_work
-from tests.integration.fog import Services, connected, until
+from tests.integration.fog import Services, connected
+from tests.support.polling import eventually
 
 ROOT = Path(__file__).parents[2]
 DECLARES = ROOT / "examples/kitt/actors.toml"
@@ -162,7 +163,7 @@ def limits(services: Services) -> None:
 
     bands = {f"{name}{band}": length for name, length in TASKS.items() for band in ("", ".high", ".low")}
     limits = {**{name: policy.max_length for name, policy in TABLE.items()}, **bands}
-    anyio.run(until, lambda: all("policy" in queues()[name] for name in limits), "it has looked at each queue")
+    anyio.run(eventually, lambda: all("policy" in queues()[name] for name in limits), "it has looked at each queue")
     there = queues()
     for name, length in limits.items():
         assert (there[name]["type"], there[name]["durable"]) == ("quorum", True)

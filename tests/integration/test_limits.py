@@ -12,8 +12,9 @@ import anyio
 import pytest
 
 from fogactors.store.limits import PASS_AFTER_S
-from tests.integration.fog import Command, Fog, until
+from tests.integration.fog import Command, Fog
 from tests.integration.test_service import Application, dead_letters, fog
+from tests.support.polling import eventually
 
 __all__ = ["fog"]
 
@@ -88,7 +89,7 @@ async def test_three_run_at_once_while_workers_are_killed(fog: Fog, seconds: int
     rng, app, killed = random.Random(seed), Limited(fog, "at_once=3"), dict[int, float]()
     workers = await app.workers(4)
     await app.submit(1000, 0.5)
-    await until(lambda: len(app.noted("start")) >= 3, "the first starts")
+    await eventually(lambda: len(app.noted("start")) >= 3, "the first starts")
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         # Every other victim is the last one that started a task, so that permits are lost for certain.
@@ -104,7 +105,7 @@ async def test_three_run_at_once_while_workers_are_killed(fog: Fog, seconds: int
     print(f"{len(killed)} kills, {len(app.noted('start'))} starts, fewer than 3 for at most {gap_s:.2f} s")
     assert max(count for _, count in running) == 3
     assert await dead_letters(fog.services) == 0
-    await until(lambda: app.running(killed)[-1][1] == 3, "all permits in use again")
+    await eventually(lambda: app.running(killed)[-1][1] == 3, "all permits in use again")
     if seconds == 60:  # the short form must pass on a loaded machine
         assert gap_s < LEASE_S + PASS_AFTER_S  # the next task may have been handed back, to isolate a suspect
 
@@ -114,7 +115,7 @@ async def test_workers_share_a_rate(fog: Fog, seconds: int):
     app = Limited(fog, "rate='50/s'")
     await app.workers(4 if seconds == 10 else 2)
     await app.submit(100 * seconds)
-    await until(lambda: len(app.noted("start")) > 55 * seconds, "enough starts")
+    await eventually(lambda: len(app.noted("start")) > 55 * seconds, "enough starts")
     starts = [at for at, _, _ in app.noted("start")]
     count = sum(at < starts[0] + seconds for at in starts)
     print(f"{count} starts in {seconds} s")
@@ -145,4 +146,4 @@ async def test_unique_submits_make_one_task_until_their_window_ends(fog: Fog):
         async def makes_another() -> bool:
             return await code.limited.submit(7) != first
 
-        await until(makes_another, "the end of the window")
+        await eventually(makes_another, "the end of the window")

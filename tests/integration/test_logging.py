@@ -11,7 +11,8 @@ from uuid import uuid4
 
 import pytest
 
-from tests.integration.fog import Command, Fog, until
+from tests.integration.fog import Command, Fog
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -162,6 +163,6 @@ async def test_a_failure_has_its_traceback_once(shops: Shops):
     given_up = ("TaskDeadLettered", "error", 1)
     assert told(await shop.run("fails_in_process")) == [given_up]
     task_id = await shop.run("fails", 9)
-    await until(lambda: len(told(task_id)) == 2, "it is given up")
+    await eventually(lambda: len(told(task_id)) == 2, "it is given up")
     assert told(task_id) == [("TaskRetried", "warning", 1), given_up]
     assert shop.worker.err.count("Traceback (most recent") == 4

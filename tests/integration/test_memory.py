@@ -11,7 +11,8 @@ import pytest
 
 from fogactors.errors import TaskFailed, WorkerLost
 from tests.integration import memory_tasks as tasks
-from tests.integration.fog import parked, submitting, until
+from tests.integration.fog import parked, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -99,7 +100,7 @@ async def test_what_waits_and_runs_in_the_heavy_tier_does_not_slow_the_light_one
         async with anyio.create_task_group() as group:
             for _ in range(6):  # more than its four slots
                 group.start_soon(light.keep_busy)
-            await until(lambda: len(light.waits) >= 200, "200 light tasks")
+            await eventually(lambda: len(light.waits) >= 200, "200 light tasks")
             alone = p99(light.waits[50:])
             heavy = [await submitter.submit(tasks.hold, 128, hold_s) for _ in range(heavies)]
             light.waits.clear()

@@ -3,8 +3,9 @@
 import pytest
 
 from fogactors import EventBus, PermanentError
-from tests.integration.fog import connected, until
+from tests.integration.fog import connected
 from tests.integration.page import Scraped, free_port, shows
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -43,7 +44,7 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
     # Who is gone vanishes after three intervals, and the others stay.
     light.kill9()
     page = await shows(port, {("fogactors_tier_running_tasks", "tier-executor", "heavy"): 0})
-    await until(lambda: _gone(port, ("fogactors_tier_running_tasks", "tier-executor", "light")), "it vanishes")
+    await eventually(lambda: _gone(port, ("fogactors_tier_running_tasks", "tier-executor", "light")), "it vanishes")
     assert ("fogactors_tier_running_tasks", "tier-executor", "heavy") in await Scraped.of(port)
 
     # A sink that is started anew keeps nothing and knows all again.
@@ -84,9 +85,9 @@ async def test_reports_that_nobody_takes_run_out_at_the_broker(fog):
         async def none():
             return (await bus.inspect("metrics.node")).ready == 0
 
-        await until(waiting, "a report waits")
+        await eventually(waiting, "a report waits")
         assert (await executor.stop()).code == 0
-        await until(none, "none is left")
+        await eventually(none, "none is left")
 
 
 async def test_a_sink_without_a_port_says_so(fog):

@@ -34,8 +34,9 @@ from fogactors.wire import fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
-from tests.integration.fog import Fog, Services, connected, open_store, until
+from tests.integration.fog import Fog, Services, connected, open_store
 from tests.store.test_contract_schedules import stored
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -68,7 +69,7 @@ async def read(services: Services, queue: str, count: int) -> list[str]:
     bodies: list[str] = []
     async with connected(services) as bus:
         await bus.consume(queue, lambda each: bodies.append(each.body.decode()), prefetch=2 * count)
-        await until(lambda: len(bodies) >= count, f"{count} messages in {queue}")
+        await eventually(lambda: len(bodies) >= count, f"{count} messages in {queue}")
         assert (await bus.inspect(queue)).ready == 0
     return bodies
 
@@ -161,7 +162,7 @@ async def test_a_delayed_message_keeps_what_is_left_of_its_delay(services):
         assert (await up.move("queues")).counts == {"retry.4": 1}
         arrived: list[float] = []
         await bus.consume(QUEUE, lambda _: arrived.append(time.monotonic() - began), prefetch=1)
-        await until(lambda: bool(arrived), "the delayed message")
+        await eventually(lambda: bool(arrived), "the delayed message")
     assert 3.9 < arrived[0] < 5.4  # a whole new delay would take 5.5 s
 
 
@@ -223,7 +224,7 @@ async def test_dead_letters_are_copied_in_steps(services, monkeypatch):
         assert (last.counts, last.left) == ({DLQ_STREAM: 1}, 0)
         bodies: list[bytes] = []
         await bus.consume(DLQ_STREAM, lambda each: bodies.append(each.body), prefetch=10, offset="first")
-        await until(lambda: len(bodies) == 3, "the dead letters")
+        await eventually(lambda: len(bodies) == 3, "the dead letters")
     assert bodies == [b"0", b"1", b"2"]
 
 
@@ -317,7 +318,7 @@ async def test_tasks_that_wait_run_on_the_new_broker(shop: str, fog: Fog, is_run
             results = [await store.result(each) for each in ids]
             return [each and bytes(each.value or b"") for each in results] == [b"2", b"4"]
 
-        await until(have_ended, "the results")
+        await eventually(have_ended, "the results")
 
 
 async def test_a_broker_without_the_topology_is_one_line_and_exit_2(shop: str, bare: Services):

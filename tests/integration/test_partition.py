@@ -19,7 +19,7 @@ from fogactors.messages import ClusterChange
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import Node
 from tests.integration.brokers import Brokers
-from tests.integration.fog import until
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
 
@@ -87,7 +87,7 @@ class Load:
 
     async def flowing(self) -> None:
         marks = {lane: len(ids) for lane, ids in self.confirmed.items()}
-        await until(
+        await eventually(
             lambda: all(len(ids) > marks[lane] + 10 for lane, ids in self.confirmed.items()), "every lane confirms"
         )
 
@@ -133,14 +133,14 @@ async def test_a_node_that_is_cut_off_serves_nobody_and_is_in_one_cluster_again(
 
         began = time.monotonic()
         with brokers.lan.cut(alone.host):
-            await until(lambda: said("quorum_lost", alone, alone, on=True), "who is cut off says so", CUT_S)
+            await eventually(lambda: said("quorum_lost", alone, alone, on=True), "who is cut off says so", CUT_S)
             for other in others:
-                await until(lambda by=other: said("node_down", alone, by, on=True), "the others say so too", CUT_S)
+                await eventually(lambda by=other: said("node_down", alone, by, on=True), "the others say so too", CUT_S)
 
             async def moved() -> bool:
                 return await brokers.master() in names
 
-            await until(moved, "one of the majority is the master", 30)
+            await eventually(moved, "one of the majority is the master", 30)
             assert await others[0].running() == names
             await anyio.sleep(max(0.0, began + CUT_S - time.monotonic()))  # the length of the fault
         healed = time.monotonic()
@@ -149,9 +149,9 @@ async def test_a_node_that_is_cut_off_serves_nobody_and_is_in_one_cluster_again(
         silence_s = majority.silence_s(began, healed)
         record_property("one cluster after, s", round(whole_s, 1))
         record_property("longest silence of a lane of the majority, s", round(silence_s, 1))
-        await until(lambda: said("quorum_lost", alone, alone, on=False), "it is over", 30)
+        await eventually(lambda: said("quorum_lost", alone, alone, on=False), "it is over", 30)
         for other in others:
-            await until(lambda by=other: said("node_down", alone, by, on=False), "the others see it again", 30)
+            await eventually(lambda by=other: said("node_down", alone, by, on=False), "the others see it again", 30)
         await minority.flowing()
 
     assert silence_s < SILENT_S
@@ -174,9 +174,11 @@ async def test_a_cut_that_is_over_as_soon_as_one_side_has_noticed(brokers, recor
     marks = brokers.marks()
     async with brokers.notices() as told, under_load(brokers, Load(brokers, "edge", *others)):
         with brokers.lan.cut(alone.host):
-            await until(lambda: any(each.what == "node_down" and each.on for each in told), "one has noticed", CUT_S)
+            await eventually(
+                lambda: any(each.what == "node_down" and each.on for each in told), "one has noticed", CUT_S
+            )
         healed = time.monotonic()
-        await until(lambda: not still_on(told), "all who told of something tell that it is over", 2 * HEALED_S)
+        await eventually(lambda: not still_on(told), "all who told of something tell that it is over", 2 * HEALED_S)
         await brokers.wait_whole(2 * HEALED_S)
         record_property("one cluster after, s", round(time.monotonic() - healed, 1))
     status = [await node.ctl.status() for node in brokers.nodes]

@@ -8,7 +8,8 @@ from msgspec import Raw
 
 from fogactors.errors import WorkerLost
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
-from tests.integration.fog import connected, open_store, parked, submitting, until
+from tests.integration.fog import connected, open_store, parked, submitting
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
@@ -59,7 +60,7 @@ async def test_one_poisoned_task_among_fifty_is_the_only_dead_letter(fog):
             async def died_or_done(process=executor.process) -> bool:
                 return process.poll() is not None or await all_have_ended()
 
-            await until(died_or_done, "the executor's death, or the end of all tasks")
+            await eventually(died_or_done, "the executor's death, or the end of all tasks")
             if executor.process.poll() is None:
                 break
             deaths += 1

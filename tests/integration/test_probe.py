@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.integration.fog import until
 from tests.integration.page import free_port
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -24,7 +24,7 @@ async def test_a_role_that_waits_for_its_broker_lives_and_is_not_ready(fog):
     async def lives():
         return (await probe(fog, "livez", port))[0] == 0
 
-    await until(lives, f"it lives: {role}")
+    await eventually(lives, f"it lives: {role}")
     assert await probe(fog, "readyz", port) == (1, {"loop": "ok", "program": "starting"})
     assert (await role.stop()).code == 0
 
@@ -39,7 +39,7 @@ async def test_a_role_is_ready_with_its_broker_and_its_store_and_says_which_is_m
     async def ready():
         return (await probe(fog, "readyz", port))[0] == 0
 
-    await until(ready, f"it is ready: {role}")
+    await eventually(ready, f"it is ready: {role}")
     code, facts = await probe(fog, "readyz", lonely)
     wrong = {name for name, text in facts.items() if text != "ok"}
     assert (code, wrong) == (1, {"redis"}), facts

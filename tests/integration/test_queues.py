@@ -10,7 +10,8 @@ from fogactors.bus import Message
 from fogactors.config.settings import BusSettings, Settings, StoreSettings
 from fogactors.ops.queues import Queues, read_queues
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
-from tests.integration.fog import Services, connected, until
+from tests.integration.fog import Services, connected
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -39,7 +40,7 @@ async def test_a_queue_shows_what_waits_and_what_consumers_hold(fog):
             [row] = [each for each in (await look(fog.services)).queues if each.name == QUEUE]
             return (row.ready, row.held, row.consumers, row.consumed_by) == (3, 2, 1, ("test",))
 
-        await until(as_expected, "three messages that wait, and two that are held")
+        await eventually(as_expected, "three messages that wait, and two that are held")
 
 
 @pytest.mark.also_up
@@ -50,7 +51,7 @@ async def test_delays_that_all_queues_share_are_summed_up(fog):
     async def is_known() -> bool:
         return (await look(fog.services)).delayed == 1
 
-    await until(is_known, "the delayed message")
+    await eventually(is_known, "the delayed message")
     done = await fog.run("queues")
     assert done.code == 0
     assert ["(delays", "and", "retries)", "1"] in [line.split() for line in done.out.splitlines()]
@@ -81,7 +82,7 @@ async def test_a_task_ages_in_a_paused_queue_and_runs_when_it_is_resumed(fog):
         [row] = [each for each in (await look(fog.services)).queues if each.name == "tasks.normal"]
         return row.is_paused and 1 <= (row.oldest_s or 0) < 40
 
-    await until(has_aged, "the age of the task")
+    await eventually(has_aged, "the age of the task")
     assert "> fogactors resume --queue tasks.normal" in (await fog.run("status")).out
     await fog.run("resume", "--queue", "tasks.normal")
     assert (await submit.wait()).out == "2\n"

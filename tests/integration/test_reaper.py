@@ -25,8 +25,9 @@ from fogactors.store.client import RedisStore
 from fogactors.tasks.deadletter import UPDATE_TYPE, publish_dead_letter
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
-from tests.integration.fog import Command, Fog, Services, connected, open_store, submitting, until
+from tests.integration.fog import Command, Fog, Services, connected, open_store, submitting
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions, pytest.mark.asyncio]
 
@@ -68,7 +69,7 @@ async def in_index(store: RedisStore, id_: str, **wanted: object) -> None:
         entry = await store.letters.get(id_)
         return entry is not None and all(getattr(entry, key) == value for key, value in wanted.items())
 
-    await until(there, f"{id_} in the index with {wanted}")
+    await eventually(there, f"{id_} in the index with {wanted}")
 
 
 async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterUpdate]:
@@ -76,7 +77,7 @@ async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterUpdate]:
     found, mark = [], uuid4().hex
     await bus.publish(DLQ_STREAM, "", Message(b"", "mark", mark))
     consumer = await bus.consume(DLQ_STREAM, found.append, prefetch=10_000, offset="first")
-    await until(lambda: bool(found) and found[-1].message_id == mark, "the stream's end")
+    await eventually(lambda: bool(found) and found[-1].message_id == mark, "the stream's end")
     await consumer.close()
     kinds = {UPDATE_TYPE: DeadLetterUpdate, "dead_letter": DeadLetter}
     return [decode(each.body, kinds[each.type]) for each in found if each.type in kinds]
@@ -89,7 +90,7 @@ async def lost_task(bus: Bus, id_: str) -> None:
     got = []
     consumer = await bus.consume("tasks.low_priority", got.append, prefetch=1)
     for n in range(TASK_DELIVERY_LIMIT + 1):
-        await until(lambda n=n: len(got) == n + 1, "a delivery")
+        await eventually(lambda n=n: len(got) == n + 1, "a delivery")
         await got[-1].requeue()
     await consumer.close()
 
@@ -98,7 +99,7 @@ async def deliveries(bus: Bus) -> int:
     """How often the only entry of `dlq` came back from who held it; to look is one more."""
     found = []
     consumer = await bus.consume("dlq", found.append, prefetch=1)
-    await until(lambda: bool(found), "the entry")
+    await eventually(lambda: bool(found), "the entry")
     await consumer.close()
     return found[0].delivery_count or 0
 
@@ -117,7 +118,7 @@ async def killed_holding(fog: Fog, bus: Bus, count: int, **env: str) -> None:
             while len(ready) < min(AHEAD, missing - n):
                 ready.append(fog.start("run", "dlq-reaper", **env))
             await ready[0].line(" is up ")
-            await until(held, "one of them holds it")
+            await eventually(held, "one of them holds it")
             ready.pop(0).kill9()
         missing = count - (await deliveries(bus) - before - looks)
         looks += 1
@@ -140,7 +141,7 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
         async def empty() -> bool:
             return (await bus.inspect("dlq")).ready == 0
 
-        await until(empty, "dlq is empty")
+        await eventually(empty, "dlq is empty")
         records = [record for record in await in_stream(bus) if record.id == id_]
         letters = [record for record in records if isinstance(record, DeadLetter)]
         assert 1 < len(letters) <= KILLS - KILLS // 2 + 1
@@ -157,7 +158,7 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
         async def back() -> bool:
             return (await bus.inspect("tasks.low_priority")).ready == 1
 
-        await until(back, "replayed, once")
+        await eventually(back, "replayed, once")
         assert (await last.stop()).code == 0
         await bus.purge("tasks.low_priority")
         assert (await bus.inspect("dlq")).ready == 0
@@ -182,7 +183,7 @@ async def test_an_index_that_was_flushed_comes_back(fog):
         async def whole() -> bool:
             return len([entry async for batch in store.letters.scan() for entry in batch]) == len(before)
 
-        await until(whole, "the index is whole again")
+        await eventually(whole, "the index is whole again")
         assert {entry.id: entry async for batch in store.letters.scan() for entry in batch} == before
         assert (await reaper.stop()).code == 0
 
@@ -241,7 +242,7 @@ async def test_a_policy_replays_until_somebody_can(fog):
             result = await store.result(handle.id)
             return result is not None and result.state == "succeeded"
 
-        await until(succeeded, "its success is recorded over its failure")
+        await eventually(succeeded, "its success is recorded over its failure")
         generation = (await store.result(handle.id)).generation
         assert generation >= 1
         await in_index(store, handle.id, state="replayed", generation=generation - 1, reason="unknown_task")

@@ -13,10 +13,11 @@ from msgspec import Raw
 from fogactors.bus.amqp import AmqpBus
 from fogactors.tasks.client.submitter import Submitter
 from tests.images.conf import redis_manner
-from tests.integration.fog import Fog, connected, open_store, submitting, until
+from tests.integration.fog import Fog, connected, open_store, submitting
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.power import MortalRedis
 from tests.services.stall import REDIS_SYNC, held_thread
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -62,7 +63,7 @@ class Load:
     async def wait(self, more: int) -> None:
         """Until this many more are confirmed."""
         enough = len(self.confirmed) + more
-        await until(lambda: len(self.confirmed) >= enough, f"{enough} confirmed tasks")
+        await eventually(lambda: len(self.confirmed) >= enough, f"{enough} confirmed tasks")
 
 
 @asynccontextmanager

@@ -20,9 +20,10 @@ import redis.asyncio
 from msgspec import Raw
 
 from fogactors.ops.probe import ask
-from tests.integration.fog import DEADLINE_S, Fog, connected, submitting, until
+from tests.integration.fog import DEADLINE_S, Fog, connected, submitting
 from tests.integration.page import free_port
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -68,7 +69,7 @@ async def test_away_under_load(fog, tmp_path, how):
             await bus.consume(queue, lambda each: feed.update([each.correlation_id]), prefetch=1000)
             task, names = f"{fog.module}.append", [f"task-{n}" for n in range(100 if how == "killed" else 40)]
             handles = [await submitter.submit_raw(task, line(trace, name)) for name in names[:20]]
-            await until(lambda: lines(trace) >= 5, "the first of them")
+            await eventually(lambda: lines(trace) >= 5, "the first of them")
             if how == "killed":
                 await server.kill9()
             else:
@@ -79,7 +80,7 @@ async def test_away_under_load(fog, tmp_path, how):
                 # More than an executor holds at once: so those before have been acked.
                 return (await bus.inspect("results.pending")).ready >= 10
 
-            await until(waiting, "results on the bus")
+            await eventually(waiting, "results on the bus")
             if how == "killed":
                 await server.restart()
             else:
@@ -89,9 +90,9 @@ async def test_away_under_load(fog, tmp_path, how):
             values = [(each.state, msgspec.json.decode(each.value), each.attempts) for each in results]
             assert values == [("succeeded", name, 1) for name in names]
             ids = dict.fromkeys((handle.id for handle in handles), 1)
-            await until(lambda: len(feed) == len(ids), "every notice")
+            await eventually(lambda: len(feed) == len(ids), "every notice")
             assert (feed, lines(trace)) == (ids, len(ids)), "once each"
-        await until(lambda: len(executor.logged("ResultUnrecorded")) == 2, "that it is over")
+        await eventually(lambda: len(executor.logged("ResultUnrecorded")) == 2, "that it is over")
         told = [(each["level"], each["away"]) for each in executor.logged("ResultUnrecorded")]
         assert told == [("warning", True), ("warning", False)]
         assert (await executor.stop()).code == 0
@@ -117,7 +118,7 @@ async def test_stopped_for_long_under_load_and_an_executor_dies_meanwhile(fog, t
                 executors.append(fog.start("run", "tier-executor", "--tier", "light", "-i", fog.module))
             late.append((await bus.inspect("tasks.normal")).ready)
             await anyio.sleep(tick_s)
-        await until(lambda: lines(trace) > len(handles), "all have run while the store was away")
+        await eventually(lambda: lines(trace) > len(handles), "all have run while the store was away")
         os.kill(server.pid, signal.SIGCONT)
         results = [await handle.outcome(DEADLINE_S) for handle in handles]
         assert [msgspec.json.decode(each.value) for each in results] == [f"task-{n}" for n in range(len(handles))]
@@ -125,7 +126,9 @@ async def test_stopped_for_long_under_load_and_an_executor_dies_meanwhile(fog, t
         assert max(late[: len(late) // 2 - 1]) <= 2 * per_s
         (first, second), in_hand = executors, 3 * 5
         assert [each["away"] for each in first.logged("ResultUnrecorded")] == [True]
-        await until(lambda: [each["away"] for each in second.logged("ResultUnrecorded")] == [True, False], "it is over")
+        await eventually(
+            lambda: [each["away"] for each in second.logged("ResultUnrecorded")] == [True, False], "it is over"
+        )
         assert second.logged("ResultUnrecorded")[-1]["unrecorded"] >= len(handles) // 8, "counted"
         # The store could not say what had run already, so what the dead executor had in hand may have run twice; those
         # of which it had told the end as well are counted.
@@ -157,9 +160,9 @@ async def failover(server: RedisServer, proxy: TcpProxy) -> AsyncIterator[Mend]:
         async def is_replica() -> bool:
             return (await old.info("replication"))["role"] == "slave"
 
-        await until(is_synced, "the replica has all data")
+        await eventually(is_synced, "the replica has all data")
         await old.execute_command("FAILOVER")
-        await until(is_replica, "the replica is the master")
+        await eventually(is_replica, "the replica is the master")
 
         async def mend() -> None:
             proxy.target = ("127.0.0.1", new.port)
@@ -190,7 +193,7 @@ async def unable_to_save(server: RedisServer, _proxy: TcpProxy) -> AsyncIterator
                 return not info["rdb_bgsave_in_progress"] and info["rdb_last_bgsave_status"] == status
 
             await admin.bgsave()
-            await until(has_ended, f"a snapshot that ends with {status}")
+            await eventually(has_ended, f"a snapshot that ends with {status}")
 
         in_the_way.mkdir()
         await admin.config_set("save", "3600 1000000")
@@ -228,15 +231,15 @@ async def test_no_result_is_lost_while_redis_refuses_writes_under_load(fog, trou
                     await anyio.sleep(0.05)
 
             await load(1)
-            await until(lambda: redis_is() == "ok", "it is ready")
+            await eventually(lambda: redis_is() == "ok", "it is ready")
             async with trouble(server, proxy) as mend:
                 await load(seconds)
-                await until(lambda: says in redis_is(), f"the probe tells of it, and not: {redis_is()}")
+                await eventually(lambda: says in redis_is(), f"the probe tells of it, and not: {redis_is()}")
                 await mend()
                 await load(1)
                 results = [await handle.outcome(DEADLINE_S) for handle in handles]
                 assert {each.state for each in results} == {"succeeded"}
-                await until(lambda: redis_is() == "ok", f"it is ready again, and not: {redis_is()}")
+                await eventually(lambda: redis_is() == "ok", f"it is ready again, and not: {redis_is()}")
                 assert executor.logged("ResultUnrecorded"), "all results could be recorded"
                 assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
 

@@ -11,7 +11,8 @@ from fogactors.core import ActorStarted, Events, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused
 from fogactors.messaging import Session
 from fogactors.testing import EventRecorder
-from tests.integration.fog import DEADLINE_S, until
+from tests.integration.fog import DEADLINE_S
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -35,7 +36,7 @@ async def test_a_password_that_became_wrong_is_not_tried_four_times_a_second_for
                 services.api("DELETE", f"/connections/username/{USER}")
                 return not session.bus.is_open
 
-            await until(closed, "the broker closes the connections")
+            await eventually(closed, "the broker closes the connections")
             await recorder.wait_for(SupervisorPaused, where=lambda event: event.delay_s > 1.5, timeout=DEADLINE_S)
             refused = recorder.of(RestartFailed)[-1].error
             assert isinstance(refused, AccessRefused)

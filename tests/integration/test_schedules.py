@@ -14,8 +14,9 @@ import pytest
 from fogactors.tasks.history import records_of
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import run_id
-from tests.integration.fog import Command, Fog, Services, open_store, until
+from tests.integration.fog import Command, Fog, Services, open_store
 from tests.store.test_contract_history import chunks_in
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -74,7 +75,7 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
         await worker.line(" is up ", timeout=60)
     async with open_store(fog.services) as store:
         client = ScheduleClient(store)
-        await until(lambda: len({each.split("/")[1] for each in starts(fog)}) == schedules, "all schedules")
+        await eventually(lambda: len({each.split("/")[1] for each in starts(fog)}) == schedules, "all schedules")
         first = (await client.now()).replace(microsecond=0) + timedelta(seconds=1)
         dues = [first + timedelta(seconds=second) for second in range(seconds)]
         expected = {run_id(f"{name}/s{number}", due): due for number in range(schedules) for due in dues}
@@ -88,7 +89,7 @@ async def test_each_due_time_runs_once_while_workers_are_killed(fog: Fog, skewed
             async def has_ended(task_id=task_id) -> bool:
                 return await store.result(task_id) is not None
 
-            await until(has_ended, f"the end of {task_id}", timeout=60)
+            await eventually(has_ended, f"the end of {task_id}", timeout=60)
             result = await store.result(task_id)
             assert result.state == "succeeded"
             assert result.created > due - timedelta(seconds=2), "a worker went by its own clock"
@@ -118,12 +119,12 @@ async def test_a_worker_after_a_week_without_any_does_what_missed_says(fog: Fog)
         async def are_stored() -> bool:
             return len(await client.list(name)) == len(policies)
 
-        await until(are_stored, "the schedules")
+        await eventually(are_stored, "the schedules")
         assert (await worker.stop()).code == 0
         for each in policies:
             await client.update(f"{name}/{each}", turn_back)
         worker = await start_worker(fog, name)
-        await until(lambda: len(starts(fog)) == 8, "the late runs")
+        await eventually(lambda: len(starts(fog)) == 8, "the late runs")
         assert (await worker.stop()).code == 0
         assert [each.missed for each in await client.list(name)] == [0, 6, 7]
         records = [each for chunk in await chunks_in(store) for each in records_of(chunk)]
@@ -153,7 +154,7 @@ async def test_commands_control_a_schedule_of_up_and_its_state_survives_a_kill(t
             assert status["is_paused"]
             return (status["last_run"] or {}).get("state") == "succeeded"
 
-        await until(has_succeeded, "the extra run")
+        await eventually(has_succeeded, "the extra run")
         assert list(starts(fog)) == [task_id]
         assert "-02-29 00:00:00 UTC" in (await fog.run("schedule", "resume", leap, **env)).out
         refused = await fog.run("schedule", "remove", "no/such", **env)

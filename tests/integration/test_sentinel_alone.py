@@ -6,8 +6,8 @@ import anyio
 import pytest
 
 from tests.integration.brokers import Brokers
-from tests.integration.fog import until
 from tests.services.releases import version_here
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
 
@@ -31,9 +31,9 @@ async def _alarm(brokers: Brokers) -> None:
         async def set_up() -> bool:
             return "dlq.parked" in await node.replicas()
 
-        await until(set_up, "the topology", 90)
+        await eventually(set_up, "the topology", 90)
         await node.ctl.run("rabbitmqctl", "-q", "set_vm_memory_high_watermark", "0")
-        await until(lambda: seen(on=True), f"the alarm is told: {told}")
+        await eventually(lambda: seen(on=True), f"the alarm is told: {told}")
         await node.ctl.run("rabbitmqctl", "-q", "set_vm_memory_high_watermark", "absolute", "1GiB")
-        await until(lambda: seen(on=False), f"its end is told: {told}")
+        await eventually(lambda: seen(on=False), f"its end is told: {told}")
     assert await node.stop(timeout=120) == 0

@@ -16,8 +16,9 @@ from fogactors.messages import Heartbeat
 from fogactors.ops.problems import problems_of
 from fogactors.ops.status import read_status
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING, TASKS
-from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, until
+from tests.integration.fog import Fog, Services, apply_topology, connected, open_store
 from tests.integration.own import Own
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -50,7 +51,7 @@ async def see(services: Services, text: str, *, ends: bool = False) -> None:
         await anyio.sleep(0.2)
         return any(text in line for line in await found(services)) != ends
 
-    await until(is_seen, f"{'the end of ' if ends else ''}{text!r}")
+    await eventually(is_seen, f"{'the end of ' if ends else ''}{text!r}")
 
 
 async def test_all_is_well_once_a_reaper_runs(alone):
@@ -79,7 +80,7 @@ async def test_tasks_without_a_worker_are_a_problem(fog):
         command = commands.get("tasks.normal.heavy: 1 message waits, and nobody takes it")
         return command == "fogactors run tier-executor --tier heavy --import MODULE"
 
-    await until(
+    await eventually(
         names_the_command, "the problem and its command"
     )  # the management API may still tell of the time before
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.integration.fog import Fog, until
+from tests.integration.fog import Fog
 from tests.integration.test_service import Application, fog
+from tests.support.polling import eventually
 
 __all__ = ["fog"]
 
@@ -34,7 +35,7 @@ async def test_another_worker_continues_behind_the_steps_of_a_killed_one(fog: Fo
     code, first = app.load(), await app.worker()
     async with code.service:
         handle = await code.relay.submit()
-        await until((fog.folder / "halfway").exists, "the first step")
+        await eventually((fog.folder / "halfway").exists, "the first step")
         first.kill9()
         second = await app.worker()
         assert await handle.result(timeout=30) == [first.process.pid, second.process.pid]

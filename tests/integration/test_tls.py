@@ -14,9 +14,10 @@ import pytest
 
 from fogactors.errors import StoreError, StoreRejected
 from fogactors.store.client import RedisStore
-from tests.integration.fog import Fog, Services, until
+from tests.integration.fog import Fog, Services
 from tests.integration.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -85,14 +86,14 @@ async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
     async def parked() -> bool:
         return "no luck" in (await fog.run("dlq", "list", "--json", **on)).out
 
-    await until(parked, f"the dead letter, in {reaper}")
+    await eventually(parked, f"the dead letter, in {reaper}")
     store = RedisStore(secure.redis.url)
     try:
 
         async def beats() -> bool:
             return "edge7" in {beat.node for beat in await store.beats()}
 
-        await until(beats, "a heartbeat, from the thread's own connection")
+        await eventually(beats, "a heartbeat, from the thread's own connection")
     finally:
         await store.close()
     for command in (executor, reaper):

@@ -14,7 +14,8 @@ import anyio
 import pytest
 
 from fogactors.wire import fog_topology
-from tests.integration.fog import Done, Services, apply_topology, until
+from tests.integration.fog import Done, Services, apply_topology
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
 
@@ -131,7 +132,7 @@ def test_limits_that_an_operator_policy_lowers_are_told(command, bare):
     )
     queue = f"/queues/{quote(bare.vhost, safe='')}/tasks.normal"
     # The broker's list of queues is up to 5 s old.
-    anyio.run(until, lambda: bare.api("GET", queue).get("operator_policy") == "platform", "the policy is in force")
+    anyio.run(eventually, lambda: bare.api("GET", queue).get("operator_policy") == "platform", "the policy is in force")
     assert command("topology", "diff").out == f"{line}\n"
     assert command("topology", "apply").out.endswith(f"not mended: {line}\n")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 from uuid import uuid4
 
@@ -11,17 +10,6 @@ import anyio.from_thread
 
 DEADLINE_S = 15.0
 """How long a test waits for what must come. Never reached when the code is right."""
-
-
-async def eventually(condition: Callable[[], bool | Awaitable[bool]], what: str) -> None:
-    """Wait until it is true, asked again and again; fails naming `what` when it stays false."""
-    with anyio.move_on_after(DEADLINE_S):
-        while True:
-            found = condition()
-            if found if isinstance(found, bool) else await found:
-                return
-            await anyio.sleep(0.01)
-    raise AssertionError(f"not within {DEADLINE_S:g} s: {what}")
 
 
 class Got:

@@ -19,24 +19,30 @@ from fogactors.errors import ConfigError, MessageTooLarge, SpecError, TopologyMi
 from fogactors.messaging import Event, EventBus, correlated, correlation_id
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
+from tests.support.backend import Backend, OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import OpenPlace, Place
-from .support import Got, eventually, word
+from .support import Got, word
 
 pytestmark = pytest.mark.asyncio
 
 
 @asynccontextmanager
-async def bus_at(place: Place, source: str = "shop", **options: Any) -> AsyncIterator[EventBus]:
-    async with EventBus(place.url, source=source, **options) as bus:
+async def bus_at(backend: Backend, source: str = "shop", **options: Any) -> AsyncIterator[EventBus]:
+    async with EventBus(backend.url, source=source, **options) as bus:
         yield bus
 
 
 # -- who gets what
 
 
-async def test_each_group_gets_all_and_its_processes_share(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as publisher, bus_at(place, "a1") as a1, bus_at(place, "a2") as a2:
+async def test_each_group_gets_all_and_its_processes_share(open_backend: OpenBackend):
+    async with (
+        open_backend() as backend,
+        bus_at(backend) as publisher,
+        bus_at(backend, "a1") as a1,
+        bus_at(backend, "a2") as a2,
+    ):
         s, got = word(), {"a1": Got(), "a2": Got(), "other": Got()}
         await a1.subscribe(f"{s}.print.#", got["a1"].hear, group="audit")
         await a2.subscribe(f"{s}.print.#", got["a2"].hear, group="audit")
@@ -53,8 +59,8 @@ async def test_each_group_gets_all_and_its_processes_share(open_place: OpenPlace
         assert [event.data["n"] for event in got["other"].all] == list(range(41))
 
 
-async def test_the_envelope_says_who_when_and_what(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, "fabrication") as bus:
+async def test_the_envelope_says_who_when_and_what(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend, "fabrication") as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")
         told = await bus.publish(f"{s}.print.started", {"job_id": "print_123"})
@@ -70,13 +76,13 @@ async def test_the_envelope_says_who_when_and_what(open_place: OpenPlace):
         assert event.timestamp.utcoffset() == timedelta(0)
 
 
-async def test_events_wait_while_no_process_of_the_group_runs(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as publisher:
+async def test_events_wait_while_no_process_of_the_group_runs(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as publisher:
         s, got = word(), Got()
-        async with bus_at(place, "audit") as bus:
+        async with bus_at(backend, "audit") as bus:
             await bus.subscribe(f"{s}.#", got.hear, group="audit")
         await publisher.publish(f"{s}.print.started", 1)
-        async with bus_at(place, "audit") as bus:
+        async with bus_at(backend, "audit") as bus:
             subscription = await bus.subscribe(f"{s}.#", got.hear, group="audit")
             await got.wait(1)
             await subscription.unsubscribe()
@@ -87,8 +93,8 @@ async def test_events_wait_while_no_process_of_the_group_runs(open_place: OpenPl
         assert [event.data for event in got.all] == [1, 2]
 
 
-async def test_without_a_group_a_process_gets_new_events_only(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus, bus_at(place) as other:
+async def test_without_a_group_a_process_gets_new_events_only(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus, bus_at(backend) as other:
         s, got, also = word(), Got(), Got()
         await bus.publish(f"{s}.one", 1)  # nobody listens, which is no error
         subscription = await bus.subscribe(f"{s}.*", got.hear)
@@ -104,8 +110,8 @@ async def test_without_a_group_a_process_gets_new_events_only(open_place: OpenPl
         assert [event.data for event in got.all] == [2]
 
 
-async def test_a_declared_queue_is_read_as_it_is(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_a_declared_queue_is_read_as_it_is(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         queue = f"{s}.audit"
         await bus.session.bus.declare(
@@ -120,8 +126,8 @@ async def test_a_declared_queue_is_read_as_it_is(open_place: OpenPlace):
         assert [(event.event_type, event.data) for event in got.all] == [(f"{s}.print.started", {})]
 
 
-async def test_unsubscribe_with_forget_deletes_the_queue(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_unsubscribe_with_forget_deletes_the_queue(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         subscription = await bus.subscribe(f"{s}.#", got.hear, group="audit")
         await bus.unsubscribe(subscription)
@@ -150,8 +156,8 @@ class Made:
     at: datetime
 
 
-async def test_data_has_the_type_that_the_handler_asks_for(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_data_has_the_type_that_the_handler_asks_for(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
 
         async def on_started(event: Event[Started]) -> None:
@@ -174,8 +180,8 @@ async def test_data_has_the_type_that_the_handler_asks_for(open_place: OpenPlace
         assert got.all == [Started("print_123"), Made(at), Made(at)]
 
 
-async def test_a_plain_handler_runs_in_a_thread_and_blocks_no_other(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_a_plain_handler_runs_in_a_thread_and_blocks_no_other(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got, threads, go = word(), Got(), list[int](), threading.Event()
 
         def blocks(event: Event[Any]) -> None:
@@ -213,8 +219,8 @@ async def test_any_callable_can_handle_events():
         assert set(got.all) == {"partial", "lambda", 7}
 
 
-async def test_one_at_a_time_in_order_or_several_at_once(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_one_at_a_time_in_order_or_several_at_once(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         running, most = {"one": 0, "many": 0}, {"one": 0, "many": 0}
         five = anyio.Event()
@@ -240,8 +246,8 @@ async def test_one_at_a_time_in_order_or_several_at_once(open_place: OpenPlace):
         assert [number for name, number in got.all if name == "one"] == list(range(20))
 
 
-async def test_handlers_pass_the_correlation_id_on(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_handlers_pass_the_correlation_id_on(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         heard: list[str | None] = []
 
@@ -273,8 +279,8 @@ async def test_handlers_pass_the_correlation_id_on(open_place: OpenPlace):
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-async def test_the_same_event_is_handled_once_per_group(open_place: OpenPlace, concurrency: int):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_the_same_event_is_handled_once_per_group(open_backend: OpenBackend, concurrency: int):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got, other = word(), Got(), Got()
 
         async def slow(event: Event[Any]) -> None:
@@ -293,24 +299,24 @@ async def test_the_same_event_is_handled_once_per_group(open_place: OpenPlace, c
         assert subscription.stats.handled == 2
 
 
-async def test_with_a_store_the_processes_of_a_group_drop_each_others_duplicates(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_with_a_store_the_processes_of_a_group_drop_each_others_duplicates(open_backend: OpenBackend):
+    async with open_backend() as backend:
         s, got = word(), Got()
         for process in ("one", "two"):
-            async with bus_at(place, process, store=place.store) as bus:
+            async with bus_at(backend, process, store=backend.store) as bus:
                 subscription = await bus.subscribe(f"{s}.#", got.hear, group="audit")
                 await bus.publish(f"{s}.one", event_id=f"{s}-1")
                 stats = subscription.stats
                 await eventually(lambda stats=stats: stats.handled + stats.duplicates == 1, "it has come")
-        async with bus_at(place, "knows nobody") as bus:
+        async with bus_at(backend, "knows nobody") as bus:
             await bus.subscribe(f"{s}.#", got.hear, group="audit")
             await bus.publish(f"{s}.one", event_id=f"{s}-1")
             await got.wait(2)
         assert len(got.all) == 2
 
 
-async def test_without_a_window_no_duplicate_is_dropped(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, dedup_window_s=0) as bus:
+async def test_without_a_window_no_duplicate_is_dropped(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend, dedup_window_s=0) as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")
         for _ in range(2):
@@ -321,8 +327,8 @@ async def test_without_a_window_no_duplicate_is_dropped(open_place: OpenPlace):
 # -- what is refused
 
 
-async def test_invalid_arguments_are_refused_at_once(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, max_body=500) as bus:
+async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend, max_body=500) as bus:
         s, got = word(), Got()
         for wrong in ("", "a..b", "a b", "a.*", "#"):
             with pytest.raises(ConfigError, match="event's type"):
@@ -347,21 +353,21 @@ async def test_invalid_arguments_are_refused_at_once(open_place: OpenPlace):
             await bus.subscribe(f"{s}.#", got.hear, group="a")
 
 
-async def test_a_missing_exchange_is_named(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_a_missing_exchange_is_named(open_backend: OpenBackend):
+    async with open_backend() as backend:
         with pytest.raises(TopologyMismatch, match=r"no exchange kitty\.nothing"):
-            async with bus_at(place, exchange="kitty.nothing"):
+            async with bus_at(backend, exchange="kitty.nothing"):
                 raise AssertionError
         for wrong in ({"source": ""}, {"dedup_window_s": -1}, {"store": "http://x"}):
             with pytest.raises(ConfigError):
-                async with EventBus(place.url, **{"source": "shop", **wrong}):
+                async with EventBus(backend.url, **{"source": "shop", **wrong}):
                     raise AssertionError
         with pytest.raises(ConfigError, match="not open"):
-            await EventBus(place.url, source="shop").publish("a.b")
+            await EventBus(backend.url, source="shop").publish("a.b")
 
 
-async def test_an_event_of_another_language_needs_only_the_required_fields(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as bus:
+async def test_an_event_of_another_language_needs_only_the_required_fields(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as bus:
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="audit")
         body = (

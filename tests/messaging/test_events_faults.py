@@ -21,17 +21,20 @@ from fogactors.testing import EventRecorder
 from fogactors.wire import Binding, Policy, Queue, Topology, decode
 from fogactors.wire.topology import DLQ, EVENTS
 from tests.panics import PanicException
+from tests.support.backend import Backend, OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import OpenPlace, Place
-from .support import Got, eventually, word
+from .support import Got, word
 
 TWICE = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
 
 
 @asynccontextmanager
-async def bus_at(place: Place, source: str = "shop", **options: Any) -> AsyncIterator[tuple[EventBus, EventRecorder]]:
+async def bus_at(
+    backend: Backend, source: str = "shop", **options: Any
+) -> AsyncIterator[tuple[EventBus, EventRecorder]]:
     events = Events()
-    async with EventBus(place.url, source=source, events=events, **options) as bus:
+    async with EventBus(backend.url, source=source, events=events, **options) as bus:
         yield bus, EventRecorder(events)
 
 
@@ -54,8 +57,8 @@ async def letters(bus: EventBus, count: int, of: str) -> list[DeadLetter]:
 
 
 @pytest.mark.asyncio
-async def test_a_failing_event_is_retried_then_a_dead_letter_and_blocks_no_other(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+async def test_a_failing_event_is_retried_then_a_dead_letter_and_blocks_no_other(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got, other = word(), Got(), Got()
 
         async def fails(event: Event[Any]) -> None:
@@ -89,8 +92,8 @@ async def test_a_failing_event_is_retried_then_a_dead_letter_and_blocks_no_other
 
 
 @pytest.mark.asyncio
-async def test_a_replayed_dead_letter_returns_to_its_group_with_all_attempts(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, _):
+async def test_a_replayed_dead_letter_returns_to_its_group_with_all_attempts(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, _):
         s, got, other, broken = word(), Got(), Got(), True
 
         async def handle(event: Event[Any]) -> None:
@@ -111,8 +114,8 @@ async def test_a_replayed_dead_letter_returns_to_its_group_with_all_attempts(ope
 
 
 @pytest.mark.asyncio
-async def test_a_handler_decides_when_and_whether_it_is_retried(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+async def test_a_handler_decides_when_and_whether_it_is_retried(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
         async def handle(event: Event[str]) -> None:
@@ -138,8 +141,8 @@ async def test_a_handler_decides_when_and_whether_it_is_retried(open_place: Open
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_takes_too_long_is_ended_and_counts_as_failed(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+async def test_a_handler_that_takes_too_long_is_ended_and_counts_as_failed(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, ended = word(), anyio.Event()
 
         async def hangs(event: Event[Any]) -> None:
@@ -157,8 +160,8 @@ async def test_a_handler_that_takes_too_long_is_ended_and_counts_as_failed(open_
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_is_cancelled_exits_or_panics_has_failed(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+async def test_a_handler_that_is_cancelled_exits_or_panics_has_failed(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
         async def handle(event: Event[Any]) -> None:
@@ -183,8 +186,8 @@ async def test_a_handler_that_is_cancelled_exits_or_panics_has_failed(open_place
 
 
 @pytest.mark.asyncio
-async def test_an_unreadable_event_is_a_dead_letter_at_once(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, unknown_for_s=0) as (bus, recorder):
+async def test_an_unreadable_event_is_a_dead_letter_at_once(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend, unknown_for_s=0) as (bus, recorder):
         s, got = word(), Got()
         numbers = await bus.subscribe(f"{s}.#", got.hear, group="numbers", data_type=int)
         texts = await bus.subscribe(f"{s}.#", got.hear, group="texts", data_type=str)
@@ -205,8 +208,8 @@ async def test_an_unreadable_event_is_a_dead_letter_at_once(open_place: OpenPlac
 
 
 @pytest.mark.asyncio
-async def test_without_a_group_an_event_is_retried_in_the_process_and_then_dropped(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+async def test_without_a_group_an_event_is_retried_in_the_process_and_then_dropped(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
         async def handle(event: Event[Any]) -> None:
@@ -226,9 +229,9 @@ async def test_without_a_group_an_event_is_retried_in_the_process_and_then_dropp
 
 
 @pytest.mark.asyncio
-async def test_unsubscribe_with_forget_waits_for_retries(open_place: OpenPlace):
+async def test_unsubscribe_with_forget_waits_for_retries(open_backend: OpenBackend):
     """One that comes back to a queue that is gone would stay in the ladder, where all retries pass."""
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s = word()
 
         async def fails(event: Event[Any]) -> None:
@@ -270,8 +273,12 @@ async def test_a_refused_retry_is_published_again_without_calling_the_handler():
 
 
 @pytest.mark.asyncio
-async def test_no_confirmed_event_is_lost_while_connections_break(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, "audit") as (bus, recorder), bus_at(place) as (publisher, _):
+async def test_no_confirmed_event_is_lost_while_connections_break(open_backend: OpenBackend):
+    async with (
+        open_backend() as backend,
+        bus_at(backend, "audit") as (bus, recorder),
+        bus_at(backend) as (publisher, _),
+    ):
         s, seen = word(), set[int]()
 
         async def handle(event: Event[int]) -> None:
@@ -284,7 +291,7 @@ async def test_no_confirmed_event_is_lost_while_connections_break(open_place: Op
             await recorder.wait_for(ActorStarted, path=path, count=cut + 1, timeout=15)
             for number in range(100 * cut, 100 * cut + 100):
                 if number % 100 == 50:
-                    place.cut()
+                    backend.cut()
                 try:
                     await publisher.publish(f"{s}.one", number, event_id=f"{s}-{number}")
                 except BusUnavailable:  # it may have arrived: the same once more, which groups drop if it has
@@ -294,28 +301,28 @@ async def test_no_confirmed_event_is_lost_while_connections_break(open_place: Op
 
 
 @pytest.mark.asyncio
-async def test_a_publish_without_a_broker_is_an_error_in_time_and_may_be_repeated(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, "audit") as (bus, _):
+async def test_a_publish_without_a_broker_is_an_error_in_time_and_may_be_repeated(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend, "audit") as (bus, _):
         s, got = word(), Got()
         await bus.subscribe(f"{s}.#", got.hear, group="a")
-        place.down()
+        backend.down()
         await eventually(lambda: not bus.session.bus.is_open, "the connection is lost")
         with pytest.raises(BusUnavailable):
             await bus.publish(f"{s}.one", event_id=f"{s}-1", timeout=0.1)
-        place.up()
+        backend.up()
         await bus.publish(f"{s}.one", event_id=f"{s}-1")
         await got.wait(1)
 
 
 @pytest.mark.asyncio
-async def test_an_event_that_crashes_its_process_is_given_up_and_its_neighbours_are_not(open_place: OpenPlace):
+async def test_an_event_that_crashes_its_process_is_given_up_and_its_neighbours_are_not(open_backend: OpenBackend):
     """The loss of the connection stands for the loss of the process: the broker cannot tell them apart."""
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, got = word(), Got()
 
         async def handle(event: Event[Any]) -> None:
             if event.data == "poison":
-                place.cut()
+                backend.cut()
                 await anyio.sleep_forever()
             got.add(event.data)
 
@@ -335,8 +342,8 @@ async def test_an_event_that_crashes_its_process_is_given_up_and_its_neighbours_
 
 
 @pytest.mark.asyncio
-async def test_a_deleted_queue_is_declared_again(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder), bus_at(place, "other") as (other, _):
+async def test_a_deleted_queue_is_declared_again(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder), bus_at(backend, "other") as (other, _):
         s, got = word(), Got()
         subscription = await bus.subscribe(f"{s}.#", got.hear, group="a")
         await other.session.bus.delete(subscription.queue)
@@ -356,8 +363,8 @@ async def declared(bus: EventBus, topology: Topology) -> bool:
 
 
 @pytest.mark.asyncio
-async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place) as (bus, recorder):
+async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend) as (bus, recorder):
         s, mine, group, live = word(), Got(), Got(), Got()
         topology = Topology(queues=(Queue(s),), bindings=(Binding(EVENTS, f"{s}.#", s),))
         await bus.session.bus.declare(topology)
@@ -369,7 +376,7 @@ async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(ope
         first, *others = [f"shop/{each.id}/{each.id}" for each in subscriptions]
         with suppress(BusUnavailable):  # RabbitMQ closes the connection that asks for a queue while it is deleted
             await bus.session.bus.delete(s)
-        place.cut()
+        backend.cut()
         for path in others:
             await recorder.wait_for(ActorStarted, path=path, count=2, timeout=15)
         await bus.publish(f"{s}.one")
@@ -385,8 +392,8 @@ async def test_a_missing_queue_keeps_no_other_subscription_from_reconnecting(ope
 
 
 @pytest.mark.asyncio
-async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others(open_backend: OpenBackend):
+    async with open_backend() as backend:
         s, got, began, go = word(), Got(), anyio.Event(), anyio.Event()
         opened = list[EventBus]()
 
@@ -397,7 +404,7 @@ async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others
             got.add(event.data)
 
         async def leave() -> None:
-            async with bus_at(place) as (bus, _):
+            async with bus_at(backend) as (bus, _):
                 opened.append(bus)
                 actors = bus.session.actors
                 await bus.subscribe(f"{s}.#", slow, group="a")
@@ -416,7 +423,7 @@ async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(leave)
         assert got.all == [0]
-        async with bus_at(place) as (bus, _):
+        async with bus_at(backend) as (bus, _):
             await bus.subscribe(f"{s}.#", got.hear, group="a")
             await got.wait(3)
         assert [each if isinstance(each, int) else each.data for each in got.all] == [0, 1, 2]
@@ -426,15 +433,15 @@ async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others
 
 
 @pytest.mark.asyncio
-async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open_place: OpenPlace):
-    async with open_place() as place, bus_at(place, max_length=20, look_s=0.05) as (bus, recorder):
+async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open_backend: OpenBackend):
+    async with open_backend() as backend, bus_at(backend, max_length=20, look_s=0.05) as (bus, recorder):
         s, got, go = word(), Got(), anyio.Event()
 
         async def slow(event: Event[int]) -> None:
             await go.wait()
             got.add(event.data)
 
-        await place.limit(Queue(f"events.slow.{s}.#", policy=Policy(max_length=20, overflow="drop-head")))
+        await backend.limit(Queue(f"events.slow.{s}.#", policy=Policy(max_length=20, overflow="drop-head")))
         subscription = await bus.subscribe(f"{s}.#", slow, group="slow", prefetch=1)
         for number in range(200):
             await bus.publish(f"{s}.one", number)
@@ -452,9 +459,9 @@ async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open
 
 @pytest.mark.asyncio
 async def test_failures_are_logged_without_a_subscriber_of_log_events(
-    open_place: OpenPlace, caplog: pytest.LogCaptureFixture
+    open_backend: OpenBackend, caplog: pytest.LogCaptureFixture
 ):
-    async with open_place() as place, EventBus(place.url, source="shop") as bus:
+    async with open_backend() as backend, EventBus(backend.url, source="shop") as bus:
         s = word()
 
         async def fails(event: Event[Any]) -> None:

@@ -10,9 +10,10 @@ from fogactors.messaging import EventBus
 from fogactors.testing import EventRecorder
 from fogactors.wire.topology import EVENTS
 from tests import hostile
+from tests.support.backend import memory_backend
+from tests.support.polling import eventually
 
-from .conftest import memory_place
-from .support import Got, eventually
+from .support import Got
 
 pytestmark = pytest.mark.asyncio
 
@@ -22,7 +23,7 @@ COUNT, SEED = 300, 15
 async def test_every_hostile_event_is_handled_or_a_dead_letter():
     events, got = Events(), Got()
     recorder = EventRecorder(events)
-    async with memory_place() as place, EventBus(place.url, source="shop", events=events) as bus:
+    async with memory_backend() as backend, EventBus(backend.url, source="shop", events=events) as bus:
         subscription = await bus.subscribe("#", got.hear, group="audit")
         for message in hostile.messages(EventMessage, COUNT, SEED):
             await bus.session.bus.publish(EVENTS, "a.b.c", message)

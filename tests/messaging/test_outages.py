@@ -11,8 +11,9 @@ from fogactors import EventBus
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import BusUnavailable
 from fogactors.messaging import embedded_broker
+from tests.support.polling import eventually
 
-from .support import Got, eventually, word
+from .support import Got, word
 
 
 @pytest.mark.asyncio

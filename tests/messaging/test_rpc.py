@@ -50,10 +50,11 @@ from fogactors.wire.codec import encode
 from fogactors.wire.topology import REPLIES, RPC
 from tests.integration.fog import Services
 from tests.panics import PanicException
+from tests.support.backend import Backend, OpenBackend, memory_backend
+from tests.support.polling import eventually
 from tests.tasks.crash_points import run_virtual
 
-from .conftest import OpenPlace, Place, memory_place
-from .support import DEADLINE_S, eventually
+from .support import DEADLINE_S
 
 pytestmark = pytest.mark.asyncio
 
@@ -83,10 +84,10 @@ class Gate:
 
 @asynccontextmanager
 async def serving(
-    place: Place, handler: Callable[..., Any], service: str = "", **options: Any
+    backend: Backend, handler: Callable[..., Any], service: str = "", **options: Any
 ) -> AsyncIterator[RPCServer]:
     """A service of the test's own, that takes requests."""
-    async with RPCServer(place.url, service or name(), **options) as server:
+    async with RPCServer(backend.url, service or name(), **options) as server:
         server.register_handler(handler)
         await server.start()
         yield server
@@ -118,7 +119,7 @@ async def answers_again(client: RPCClient, server: RPCServer) -> None:
 # -- what a call gives
 
 
-async def test_an_answer_comes_with_the_types_that_were_asked_for(open_place: OpenPlace):
+async def test_an_answer_comes_with_the_types_that_were_asked_for(open_backend: OpenBackend):
     async def add(a: int, b: int = 10) -> int:
         return a + b
 
@@ -126,10 +127,10 @@ async def test_an_answer_comes_with_the_types_that_were_asked_for(open_place: Op
         return Rectangle(shape.width * 2, shape.height * 2)
 
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, add) as math,
-        serving(place, twice) as shapes,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, add) as math,
+        serving(backend, twice) as shapes,
     ):
         assert await client.call(math.service, {"a": 5, "b": 3}, returns=int) == 8
         assert await client.call(math.service, {"a": 5}) == 15
@@ -138,23 +139,27 @@ async def test_an_answer_comes_with_the_types_that_were_asked_for(open_place: Op
         assert await client.call(shapes.service, {"width": 1}) == {"width": 2.0, "height": 4.0}
 
 
-async def test_a_partial_can_be_a_service(open_place: OpenPlace):
+async def test_a_partial_can_be_a_service(open_backend: OpenBackend):
     async def add(a: int, b: int) -> int:
         return a + b
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, partial(add, b=10)) as server:
+    async with (
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, partial(add, b=10)) as server,
+    ):
         assert await client.call(server.service, 5) == 15  # what is filled in is no parameter any more
 
 
-async def test_null_is_an_answer(open_place: OpenPlace):
+async def test_null_is_an_answer(open_backend: OpenBackend):
     async def forget(what: Any) -> None:
         del what
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, forget) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, forget) as server:
         assert await client.call(server.service, None) is None
 
 
-async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_place: OpenPlace):
+async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_backend: OpenBackend):
     entered, leave = threading.Event(), threading.Event()
 
     def block(request: int) -> str:
@@ -163,9 +168,9 @@ async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_place
         return threading.current_thread().name
 
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, block) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, block) as server,
         anyio.create_task_group() as tasks,
     ):
         answers: list[Any] = []
@@ -180,7 +185,7 @@ async def test_a_plain_function_runs_in_a_thread_and_the_loop_goes_on(open_place
         assert answers != [threading.current_thread().name]
 
 
-async def test_a_hundred_calls_are_handled_concurrently(open_place: OpenPlace):
+async def test_a_hundred_calls_are_handled_concurrently(open_backend: OpenBackend):
     """Behaviour 20."""
     all_started = asyncio.Barrier(100)
 
@@ -188,17 +193,17 @@ async def test_a_hundred_calls_are_handled_concurrently(open_place: OpenPlace):
         await all_started.wait()
         return request
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, echo) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, echo) as server:
         replies = await asyncio.gather(*(client.call(server.service, number, returns=int) for number in range(100)))
         assert replies == list(range(100))
 
 
-async def test_no_more_run_at_once_than_the_server_allows(open_place: OpenPlace):
+async def test_no_more_run_at_once_than_the_server_allows(open_backend: OpenBackend):
     gate = Gate()
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate, concurrency=3, prefetch=6) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate, concurrency=3, prefetch=6) as server,
         anyio.create_task_group() as tasks,
     ):
         for number in range(6):
@@ -211,18 +216,18 @@ async def test_no_more_run_at_once_than_the_server_allows(open_place: OpenPlace)
         await eventually(lambda: sorted(gate.asked) == list(range(6)), "all have had their turn")
 
 
-async def test_the_correlation_id_flows_through_calls(open_place: OpenPlace):
-    async with open_place() as place, RPCClient(place.url) as client:
+async def test_the_correlation_id_flows_through_calls(open_backend: OpenBackend):
+    async with open_backend() as backend, RPCClient(backend.url) as client:
 
         def inner(request: Any) -> str | None:
             return correlation_id()
 
-        async with serving(place, inner) as second:
+        async with serving(backend, inner) as second:
 
             async def outer(request: Any) -> list[str | None]:
                 return [correlation_id(), await client.call(second.service, None)]
 
-            async with serving(place, outer) as first:
+            async with serving(backend, outer) as first:
                 with correlated("order-7"):
                     assert await client.call(first.service, None) == ["order-7", "order-7"]
                 assert correlation_id() is None
@@ -234,11 +239,11 @@ async def test_the_correlation_id_flows_through_calls(open_place: OpenPlace):
 # -- what the other end says
 
 
-async def test_the_servers_exception_arrives_with_its_type_and_text(open_place: OpenPlace):
+async def test_the_servers_exception_arrives_with_its_type_and_text(open_backend: OpenBackend):
     async def fail(request: int) -> int:
         raise LookupError(f"nothing at {request}")
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, fail) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, fail) as server:
         recorder = EventRecorder(server.session.events)
         with pytest.raises(RemoteError, match="LookupError: nothing at 7") as caught:
             await client.call(server.service, 7)
@@ -251,7 +256,7 @@ class Unsayable(Exception):
         raise RuntimeError
 
 
-async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs_on(open_place: OpenPlace):
+async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs_on(open_backend: OpenBackend):
     async def misbehave(request: str) -> str:
         match request:
             case "surrogate":
@@ -283,10 +288,10 @@ async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs
         ),
     }
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, misbehave) as server,
-        serving(place, in_a_thread) as threaded,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, misbehave) as server,
+        serving(backend, in_a_thread) as threaded,
     ):
         recorder = EventRecorder(server.session.events)
         for request, (kind, text) in expected.items():
@@ -312,23 +317,23 @@ async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs
         ([1, 2], "Expected `object`"),
     ],
 )
-async def test_an_invalid_request_is_refused_and_not_run(open_place: OpenPlace, request_: Any, says: str):
+async def test_an_invalid_request_is_refused_and_not_run(open_backend: OpenBackend, request_: Any, says: str):
     async def add(a: int, b: int) -> int:
         raise AssertionError("it must not run")
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, add) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, add) as server:
         with pytest.raises(RemoteError, match=says) as caught:
             await client.call(server.service, request_)
         assert caught.value.type == "BadRequest"
 
 
-async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_place: OpenPlace):
+async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_backend: OpenBackend):
     async def give(what: str) -> Any:
         return {"object": object(), "much": "x" * 2000}[what]
 
     async with (
-        open_place() as place,
-        Session.open(place.url, "small", max_body=1000) as small,
+        open_backend() as backend,
+        Session.open(backend.url, "small", max_body=1000) as small,
         RPCClient(small) as client,
         RPCServer(small, name()) as server,
     ):
@@ -345,11 +350,11 @@ async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_place: O
             await client.call(server.service, "x" * 2000)
 
 
-async def test_an_answer_of_another_type_is_an_error(open_place: OpenPlace):
+async def test_an_answer_of_another_type_is_an_error(open_backend: OpenBackend):
     async def text(request: Any) -> str:
         return "8"
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, text) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, text) as server:
         with pytest.raises(WireError, match="Expected `int`, got `str`"):
             await client.call(server.service, None, returns=int)
 
@@ -357,8 +362,8 @@ async def test_an_answer_of_another_type_is_an_error(open_place: OpenPlace):
 # -- nobody there
 
 
-async def test_no_such_service_is_said_at_once(open_place: OpenPlace):
-    async with open_place() as place, RPCClient(place.url) as client:
+async def test_no_such_service_is_said_at_once(open_backend: OpenBackend):
+    async with open_backend() as backend, RPCClient(backend.url) as client:
         began = time.monotonic()
         errors: list[NoSuchService] = []
 
@@ -375,8 +380,8 @@ async def test_no_such_service_is_said_at_once(open_place: OpenPlace):
         assert time.monotonic() - began < 10  # of 30 s
 
 
-async def test_a_queue_without_a_consumer_is_no_service(open_place: OpenPlace):
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, Gate()) as server:
+async def test_a_queue_without_a_consumer_is_no_service(open_backend: OpenBackend):
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, Gate()) as server:
         await server.stop()
         with pytest.raises(NoSuchService, match="its queue has no consumer"):
             await client.call(server.service, 1)
@@ -384,12 +389,12 @@ async def test_a_queue_without_a_consumer_is_no_service(open_place: OpenPlace):
         assert (info.ready, info.consumers) == (0, 0)
 
 
-async def test_a_caller_notices_within_a_second_that_its_server_has_gone(open_place: OpenPlace):
+async def test_a_caller_notices_within_a_second_that_its_server_has_gone(open_backend: OpenBackend):
     gate = Gate()
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate, drain_s=0) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate, drain_s=0) as server,
         anyio.create_task_group() as tasks,
     ):
 
@@ -404,12 +409,12 @@ async def test_a_caller_notices_within_a_second_that_its_server_has_gone(open_pl
         assert 0.9 < time.monotonic() - began < 10  # of 30 s
 
 
-async def test_a_stopping_server_answers_the_calls_that_it_runs(open_place: OpenPlace):
+async def test_a_stopping_server_answers_the_calls_that_it_runs(open_backend: OpenBackend):
     gate, looked = Gate(), 2.0  # seconds: after one the client looks whether anybody is there
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate) as server,
         anyio.create_task_group() as tasks,
     ):
 
@@ -427,12 +432,12 @@ async def test_a_stopping_server_answers_the_calls_that_it_runs(open_place: Open
 
 
 @pytest.mark.parametrize("prefetch", [1, 5], ids=["waiting in the queue", "waiting in the server's hand"])
-async def test_a_request_is_not_run_after_its_caller_gave_up(open_place: OpenPlace, prefetch: int):
+async def test_a_request_is_not_run_after_its_caller_gave_up(open_backend: OpenBackend, prefetch: int):
     gate = Gate()
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate, concurrency=1, prefetch=prefetch) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate, concurrency=1, prefetch=prefetch) as server,
         anyio.create_task_group() as tasks,
     ):
         tasks.start_soon(client.call, server.service, 1)
@@ -493,9 +498,9 @@ async def test_a_request_that_lay_unread_beyond_its_time_is_not_run(services: Se
     assert gate.asked == [0, 2]
 
 
-async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_place: OpenPlace):
+async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_backend: OpenBackend):
     gate = Gate()
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, gate) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         recorder = EventRecorder(server.session.events)
         with pytest.raises(CallTimeout):
             await client.call(server.service, 1, timeout=1)
@@ -505,9 +510,9 @@ async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_place: O
         assert await client.call(server.service, 2) == 2
 
 
-async def test_a_late_answer_is_counted_and_dropped(open_place: OpenPlace):
+async def test_a_late_answer_is_counted_and_dropped(open_backend: OpenBackend):
     gate = Gate()
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, gate) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         with anyio.move_on_after(DEADLINE_S) as scope:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(client.call, server.service, 1)
@@ -519,8 +524,8 @@ async def test_a_late_answer_is_counted_and_dropped(open_place: OpenPlace):
         await eventually(lambda: client.late_replies == 1, "the answer has come")
 
 
-async def test_a_timeout_must_bound_the_wait(open_place: OpenPlace):
-    async with open_place() as place, RPCClient(place.url) as client:
+async def test_a_timeout_must_bound_the_wait(open_backend: OpenBackend):
+    async with open_backend() as backend, RPCClient(backend.url) as client:
         for timeout in (0, -1, float("inf"), float("nan")):
             with pytest.raises(ValueError, match="timeout must be a finite number"):
                 await client.call("a.rpc", 1, timeout=timeout)
@@ -529,10 +534,10 @@ async def test_a_timeout_must_bound_the_wait(open_place: OpenPlace):
 # -- the way is lost
 
 
-async def test_losing_the_reply_queue_ends_calls_at_once(open_place: OpenPlace):
+async def test_losing_the_reply_queue_ends_calls_at_once(open_backend: OpenBackend):
     """Behaviour 20."""
     gate = Gate()
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, gate) as server:
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         errors: list[CallLost] = []
 
         async def call(number: int) -> None:
@@ -553,12 +558,12 @@ async def test_losing_the_reply_queue_ends_calls_at_once(open_place: OpenPlace):
         assert reply_queue(client) != old
 
 
-async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_recover(open_place: OpenPlace):
+async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_recover(open_backend: OpenBackend):
     gate = Gate()
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate) as server,
         anyio.create_task_group() as tasks,
     ):
 
@@ -569,7 +574,7 @@ async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_re
         tasks.start_soon(call)
         await asked(gate, 1)
         began = time.monotonic()
-        place.cut()
+        backend.cut()
         assert time.monotonic() - began < 10  # of 30 s
         gate.open.set()
         await answers_again(client, server)
@@ -577,38 +582,38 @@ async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_re
 
 async def test_a_call_without_a_confirm_says_that_it_may_have_run():
     gate = Gate()
-    async with memory_place() as place, RPCClient(place.url) as client, serving(place, gate) as server:
+    async with memory_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         gate.open.set()
         assert await client.call(server.service, 1) == 1
-        embedded_broker(place.url).faults.lose_confirms()
+        embedded_broker(backend.url).faults.lose_confirms()
         with pytest.raises(CallLost, match="did not confirm the request; it may have been carried out"):
             await client.call(server.service, 2)
         await asked(gate, 2)
 
 
-async def test_a_call_without_a_connection_waits_for_one_within_its_time(open_place: OpenPlace):
+async def test_a_call_without_a_connection_waits_for_one_within_its_time(open_backend: OpenBackend):
     async def echo(request: int) -> int:
         return request
 
-    async with open_place() as place, RPCClient(place.url) as client, serving(place, echo) as server:
-        place.down()
+    async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, echo) as server:
+        backend.down()
         await eventually(lambda: not client.session.bus.is_open, "the connection is lost")
         with pytest.raises(BusUnavailable, match="no connection to the broker"):
             await client.call(server.service, 1, timeout=0.2)
-        place.up()
+        backend.up()
         await answers_again(client, server)
 
 
-async def test_a_request_is_run_again_by_the_next_server_after_a_crash(open_place: OpenPlace):
+async def test_a_request_is_run_again_by_the_next_server_after_a_crash(open_backend: OpenBackend):
     gate = Gate()
 
     async def echo(request: int) -> str:
         return f"second: {request}"
 
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate, drain_s=0) as first,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate, drain_s=0) as first,
         anyio.create_task_group() as tasks,
     ):
         answers: list[str] = []
@@ -618,23 +623,23 @@ async def test_a_request_is_run_again_by_the_next_server_after_a_crash(open_plac
 
         tasks.start_soon(call)
         await asked(gate, 1)
-        async with serving(place, echo, first.service):
+        async with serving(backend, echo, first.service):
             await first.stop()
             await eventually(lambda: bool(answers), "the second has answered")
         assert answers == ["second: 1"]
         assert gate.ended == [1]
 
 
-async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_place: OpenPlace):
+async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_backend: OpenBackend):
     gate = Gate()
 
     async def second(request: int) -> str:
         return f"second: {request}"
 
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate, concurrency=1, prefetch=3) as first,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate, concurrency=1, prefetch=3) as first,
     ):
         answers: list[Any] = []
 
@@ -647,7 +652,7 @@ async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_p
             tasks.start_soon(call, 2)
             tasks.start_soon(call, 3)
             await eventually(lambda: first.session.bus.stats.delivered == 3, "two wait in its hand")
-            async with serving(place, second, first.service):
+            async with serving(backend, second, first.service):
                 tasks.start_soon(first.stop)
                 await eventually(lambda: len(answers) == 2, "the second has answered what waited")
                 gate.open.set()
@@ -656,12 +661,12 @@ async def test_a_stop_finishes_running_requests_and_hands_back_the_others(open_p
         assert gate.asked == [1]
 
 
-async def test_a_stop_waits_as_long_as_the_drain_may_take(open_place: OpenPlace):
+async def test_a_stop_waits_as_long_as_the_drain_may_take(open_backend: OpenBackend):
     gate = Gate()
     async with (
-        open_place() as place,
-        RPCClient(place.url) as client,
-        serving(place, gate, drain_s=DEADLINE_S) as server,
+        open_backend() as backend,
+        RPCClient(backend.url) as client,
+        serving(backend, gate, drain_s=DEADLINE_S) as server,
         anyio.create_task_group() as tasks,
     ):
         tasks.start_soon(client.call, server.service, 1)
@@ -679,15 +684,19 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take(open_place: OpenPlace)
         assert await client.call(server.service, 2) == 2
 
 
-async def test_closing_a_client_ends_its_waiting_calls(open_place: OpenPlace):
+async def test_closing_a_client_ends_its_waiting_calls(open_backend: OpenBackend):
     gate, client = Gate(), None
-    async with open_place() as place, serving(place, gate, drain_s=0) as server, anyio.create_task_group() as tasks:
+    async with (
+        open_backend() as backend,
+        serving(backend, gate, drain_s=0) as server,
+        anyio.create_task_group() as tasks,
+    ):
 
         async def call(client: RPCClient) -> None:
             with pytest.raises(CallLost, match="has ended"):
                 await client.call(server.service, 1)
 
-        async with RPCClient(place.url) as client:
+        async with RPCClient(backend.url) as client:
             tasks.start_soon(call, client)
             await asked(gate, 1)
         with pytest.raises(ConfigError, match="async with"):
@@ -697,10 +706,10 @@ async def test_closing_a_client_ends_its_waiting_calls(open_place: OpenPlace):
 # -- who may answer whom
 
 
-async def test_an_answer_never_becomes_a_request(open_place: OpenPlace):
+async def test_an_answer_never_becomes_a_request(open_backend: OpenBackend):
     gate = Gate()
     gate.open.set()
-    async with open_place() as place, serving(place, gate) as server, serving(place, Gate()) as other:
+    async with open_backend() as backend, serving(backend, gate) as server, serving(backend, Gate()) as other:
         collector = await server.session.bus.open_exclusive(f"t{uuid4().hex[:8]}", ((REPLIES, other.service),))
         request = RpcRequest(
             id="bad",
@@ -719,8 +728,8 @@ async def test_an_answer_never_becomes_a_request(open_place: OpenPlace):
         assert other.session.bus.stats.delivered == 0
 
 
-async def test_bytes_that_are_no_request_are_answered_where_the_properties_say(open_place: OpenPlace):
-    async with open_place() as place, serving(place, Gate()) as server:
+async def test_bytes_that_are_no_request_are_answered_where_the_properties_say(open_backend: OpenBackend):
+    async with open_backend() as backend, serving(backend, Gate()) as server:
         bus = server.session.bus
         recorder = EventRecorder(server.session.events)
         await server.session.publish(RPC, server.service, Message(b"{}"))

@@ -27,9 +27,10 @@ from fogactors.testing import EventRecorder
 from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
+from tests.support.backend import OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import OpenPlace
-from .support import DEADLINE_S, Got, eventually
+from .support import DEADLINE_S, Got
 
 pytestmark = pytest.mark.asyncio
 
@@ -103,8 +104,8 @@ async def lies_there(session: Session, queue: str, count: int) -> bool:
     return (info.ready, info.consumers) == (count, 0)
 
 
-async def test_children_restart_with_the_connection(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_children_restart_with_the_connection(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, got, queue = EventRecorder(session.events), Got(), await bound(session)
         ref = await session.start(reader(session, queue, got))
         for number in (1, 2, 3):
@@ -112,27 +113,27 @@ async def test_children_restart_with_the_connection(open_place: OpenPlace):
             await session.publish(EVENTS, queue, Message(b"%d" % number))
             # What was not acked by the time of the cut comes again, so it is not counted.
             await eventually(lambda body=b"%d" % number: body in got.all, "it has come")
-            place.cut()
+            backend.cut()
         assert ref.path == "shop/reader/reader"
 
 
-async def test_a_publish_waits_for_a_reconnect(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_publish_waits_for_a_reconnect(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         got, queue = Got(), await bound(session)
         await session.start(reader(session, queue, got))
-        place.down()
+        backend.down()
         await eventually(lambda: not session.bus.is_open, "the connection is lost")
         with pytest.raises(BusUnavailable):
             await session.publish(EVENTS, queue, Message(b"too late"), timeout=0.1)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(session.publish, EVENTS, queue, Message(b"1"))
-            place.up()
+            backend.up()
         await got.wait(1)
         assert got.all == [b"1"]
 
 
-async def test_a_failing_child_does_not_affect_the_others(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_failing_child_does_not_affect_the_others(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, first, second = EventRecorder(session.events), Got(), Got()
         ref = await session.start(reader(session, await bound(session), first, "first"))
         queue = await bound(session)
@@ -146,13 +147,13 @@ async def test_a_failing_child_does_not_affect_the_others(open_place: OpenPlace)
         assert len(recorder.of(ActorStarted, other.path)) == 1
 
 
-async def test_a_child_that_cannot_restart_keeps_no_other_from_restarting(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_child_that_cannot_restart_keeps_no_other_from_restarting(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, names = EventRecorder(session.events), ("mine", "second", "third")
         queues, gots, door = [await bound(session) for _ in names], [Got() for _ in names], anyio.Lock()
         refs = [await session.start(reader(session, *each, door)) for each in zip(queues, gots, names, strict=True)]
         await session.bus.delete(queues[0])
-        place.cut()
+        backend.cut()
         for ref, queue, got in list(zip(refs, queues, gots, strict=True))[1:]:
             await recorder.wait_for(ActorStarted, path=ref.path, count=2)
             await session.publish(EVENTS, queue, Message(b"still here"))
@@ -165,8 +166,8 @@ async def test_a_child_that_cannot_restart_keeps_no_other_from_restarting(open_p
         assert [len(recorder.of(ActorStarted, ref.path)) for ref in refs] == [2, 2, 2]
 
 
-async def test_a_child_that_was_stopped_during_an_outage_does_not_return(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_child_that_was_stopped_during_an_outage_does_not_return(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, got, other, go = EventRecorder(session.events), Got(), Got(), anyio.Event()
         queue = await bound(session)
         spec = ChildSpec(id="drainer", factory=lambda: Drainer(session.bus, queue, got, go), shutdown_s=DEADLINE_S)
@@ -175,7 +176,7 @@ async def test_a_child_that_was_stopped_during_an_outage_does_not_return(open_pl
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(session.stop, "drainer")
             await eventually(lambda: not ref.is_alive, "it is being stopped")
-            place.cut()
+            backend.cut()
             await recorder.wait_for(ActorExited, path="shop/link")
             go.set()
         await recorder.wait_for(ActorStarted, path=beside.path, count=2)
@@ -186,8 +187,8 @@ async def test_a_child_that_was_stopped_during_an_outage_does_not_return(open_pl
         await got.wait(1)
 
 
-async def test_children_stop_at_the_same_time_without_blocking_others(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_children_stop_at_the_same_time_without_blocking_others(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         got, go = Got(), anyio.Event()
         for number in range(3):
             factory = partial(Drainer, session.bus, await bound(session), got, go)
@@ -202,8 +203,8 @@ async def test_children_stop_at_the_same_time_without_blocking_others(open_place
             go.set()
 
 
-async def test_a_cancelled_start_leaves_nothing_running(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_cancelled_start_leaves_nothing_running(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         recorder, starting, go = EventRecorder(session.events), anyio.Event(), anyio.Event()
         slow = ChildSpec(id="slow", factory=lambda: Slow(starting, go), start_s=DEADLINE_S)
         got, queue = Got(), await bound(session)
@@ -212,7 +213,7 @@ async def test_a_cancelled_start_leaves_nothing_running(open_place: OpenPlace):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(session.start, slow)
                 await starting.wait()
-                tasks.start_soon(session.start, reader(session, queue, got))  # another's place, and not read yet
+                tasks.start_soon(session.start, reader(session, queue, got))  # another's backend, and not read yet
                 await anyio.wait_all_tasks_blocked()
                 tasks.cancel_scope.cancel()
         assert [each.id for each in session.actors.tree()[0].children] == ["link", "reader"]
@@ -234,8 +235,8 @@ async def test_a_start_that_times_out_leaves_nothing_running():
         assert [each.id for each in session.actors.tree()[0].children] == ["link"]
 
 
-async def test_a_child_that_fails_to_start_is_an_error_and_not_retried(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_child_that_fails_to_start_is_an_error_and_not_retried(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         with pytest.raises(QueueMissing):
             await session.start(reader(session, f"t.{uuid4().hex[:8]}", Got()))
         got, queue = Got(), await bound(session)
@@ -250,19 +251,19 @@ async def test_a_child_that_fails_to_start_is_an_error_and_not_retried(open_plac
         assert (info.ready, info.consumers) == (1, 0)
 
 
-async def test_the_bodys_own_error_leaves_as_it_is(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_the_bodys_own_error_leaves_as_it_is(open_backend: OpenBackend):
+    async with open_backend() as backend:
         with pytest.raises(ZeroDivisionError):
-            async with Session.open(place.url, "shop"):
+            async with Session.open(backend.url, "shop"):
                 raise ZeroDivisionError
         with anyio.move_on_after(0) as scope:
-            async with Session.open(place.url, "shop"):
+            async with Session.open(backend.url, "shop"):
                 await anyio.sleep_forever()
         assert scope.cancelled_caught
 
 
-async def test_a_body_over_the_limit_is_refused_but_can_be_republished(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop", max_body=100) as session:
+async def test_a_body_over_the_limit_is_refused_but_can_be_republished(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop", max_body=100) as session:
         queue = await bound(session)
         with pytest.raises(MessageTooLarge, match="101 bytes"):
             await session.publish(EVENTS, queue, Message(b"x" * 101))
@@ -270,32 +271,32 @@ async def test_a_body_over_the_limit_is_refused_but_can_be_republished(open_plac
         assert (await session.bus.inspect(queue)).ready == 1
 
 
-async def test_open_waits_for_an_unavailable_broker(open_place: OpenPlace):
-    async with open_place() as place:
-        place.down()
+async def test_open_waits_for_an_unavailable_broker(open_backend: OpenBackend):
+    async with open_backend() as backend:
+        backend.down()
         with pytest.raises(BusUnavailable, match=r"waited 0\.2 s"):
-            async with Session.open(place.url, "shop", timeout=0.2):
+            async with Session.open(backend.url, "shop", timeout=0.2):
                 raise AssertionError("there is no broker")
         opened = anyio.Event()
 
         async def connect() -> None:
-            async with Session.open(place.url, "shop"):
+            async with Session.open(backend.url, "shop"):
                 opened.set()
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(connect)
-            place.up()
+            backend.up()
         assert opened.is_set()
 
 
-async def test_a_start_without_a_broker_is_an_error_in_time(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_start_without_a_broker_is_an_error_in_time(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         queue = await bound(session)
-        place.down()
+        backend.down()
         await eventually(lambda: not session.bus.is_open, "the connection is lost")
         with pytest.raises(BusUnavailable, match="reader needs the broker"):
             await session.start(reader(session, queue, Got()), timeout=0.1)
-        place.up()
+        backend.up()
         await session.start(reader(session, queue, Got()))
 
 

@@ -19,9 +19,10 @@ from fogactors.testing import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import Topology
 from fogactors.wire.work import work_queue
+from tests.support.backend import OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import OpenPlace
-from .support import DEADLINE_S, Got, eventually, word
+from .support import DEADLINE_S, Got, word
 
 pytestmark = pytest.mark.asyncio
 
@@ -52,8 +53,8 @@ class Hangs:
 # -- a connection that breaks
 
 
-async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_place: OpenPlace):
-    async with open_place() as place, EventBus(place.url, source="shop", events=Events()) as bus:
+async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_backend: OpenBackend):
+    async with open_backend() as backend, EventBus(backend.url, source="shop", events=Events()) as bus:
         s, hangs, recorder = word(), Hangs(), EventRecorder(bus.session.events)
         subscription = await bus.subscribe(f"{s}.#", hangs.hear, group="a")
         await bus.publish(f"{s}.one", 1)
@@ -64,7 +65,7 @@ async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_p
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(subscription.unsubscribe)
                 await eventually(lambda: is_stopping(bus.session, subscription.id), "it drains")
-                place.cut()
+                backend.cut()
                 await recorder.wait_for(ActorExited, path="shop/link")
             await bus.publish(f"{s}.two", 2)
         await eventually(partial(lies_there, bus.session, subscription.queue, 2), "nobody reads it")
@@ -74,8 +75,8 @@ async def test_a_subscription_that_ended_during_an_outage_does_not_return(open_p
         await again.wait(2)
 
 
-async def test_a_worker_stops_while_the_connection_is_lost(open_place: OpenPlace):
-    async with open_place() as place, TaskQueue(place.url, word(), store=place.store, events=Events()) as queue:
+async def test_a_worker_stops_while_the_connection_is_lost(open_backend: OpenBackend):
+    async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store, events=Events()) as queue:
         hangs, recorder = Hangs(), EventRecorder(queue.session.events)
         queue.register_handler("t", hangs.hear)
         await queue.start(drain_s=DEADLINE_S)
@@ -85,7 +86,7 @@ async def test_a_worker_stops_while_the_connection_is_lost(open_place: OpenPlace
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(queue.stop)
                 await eventually(lambda: is_stopping(queue.session, WORKER), "it drains")
-                place.cut()
+                backend.cut()
                 await recorder.wait_for(ActorExited, where=lambda each: each.path.endswith("/link"))
             await queue.submit("t", 2)
         await eventually(partial(lies_there, queue.session, work_queue(queue.name), 2), "nobody works")
@@ -93,8 +94,8 @@ async def test_a_worker_stops_while_the_connection_is_lost(open_place: OpenPlace
         await queue.start(drain_s=0)  # it has stopped, so it can
 
 
-async def test_a_server_stops_while_the_connection_is_lost(open_place: OpenPlace):
-    async with open_place() as place, Session.open(place.url, "shop") as session:
+async def test_a_server_stops_while_the_connection_is_lost(open_backend: OpenBackend):
+    async with open_backend() as backend, Session.open(backend.url, "shop") as session:
         began, recorder, name = anyio.Event(), EventRecorder(session.events), word()
         async with RPCServer(session, name, drain_s=DEADLINE_S) as server, RPCClient(session) as client:
 
@@ -115,7 +116,7 @@ async def test_a_server_stops_while_the_connection_is_lost(open_place: OpenPlace
                 with anyio.fail_after(DEADLINE_S - 1):
                     tasks.start_soon(server.stop)
                     await eventually(lambda: is_stopping(session, f"rpc-server-{name}"), "it drains")
-                    place.cut()
+                    backend.cut()
                     await recorder.wait_for(ActorExited, path="shop/link")
                     await session.bus.wait_open()
             with pytest.raises(NoSuchService):
@@ -239,7 +240,7 @@ async def test_a_cancelled_subscribe_leaves_no_subscription(monkeypatch: pytest.
 # -- functions that are cancelled
 
 
-async def test_a_plain_function_learns_that_its_time_is_over(open_place: OpenPlace):
+async def test_a_plain_function_learns_that_its_time_is_over(open_backend: OpenBackend):
     ended = list[bool]()
 
     def work(endless: bool) -> str:
@@ -250,17 +251,17 @@ async def test_a_plain_function_learns_that_its_time_is_over(open_place: OpenPla
             ended.append(endless)
         return "done"
 
-    async with open_place() as place, RPCServer(place.url, f"{word()}.rpc", concurrency=1) as server:
+    async with open_backend() as backend, RPCServer(backend.url, f"{word()}.rpc", concurrency=1) as server:
         server.register_handler(work)
         await server.start()
-        async with RPCClient(place.url) as client:
+        async with RPCClient(backend.url) as client:
             with pytest.raises(CallTimeout):
                 await client.call(server.service, True, timeout=0.5)
             await eventually(lambda: ended == [True], "the end of the function")
             assert await client.call(server.service, False) == "done"  # its thread is free again
 
 
-async def test_a_function_that_cancels_its_own_task_holds_up_no_other(open_place: OpenPlace):
+async def test_a_function_that_cancels_its_own_task_holds_up_no_other(open_backend: OpenBackend):
     async def work(cancels: bool) -> str:
         if cancels:
             task = asyncio.current_task()
@@ -268,14 +269,14 @@ async def test_a_function_that_cancels_its_own_task_holds_up_no_other(open_place
             task.cancel()
         return "done"
 
-    async with open_place() as place, RPCServer(place.url, f"{word()}.rpc", concurrency=1) as server:
+    async with open_backend() as backend, RPCServer(backend.url, f"{word()}.rpc", concurrency=1) as server:
         server.register_handler(work)
         await server.start()
-        async with RPCClient(place.url) as client:
+        async with RPCClient(backend.url) as client:
             assert [await client.call(server.service, cancels, timeout=5) for cancels in (True, True, False)]
 
 
-async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_delivered_again(open_place: OpenPlace):
+async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_delivered_again(open_backend: OpenBackend):
     s, got = word(), Got()
 
     async def hear(event: Any) -> None:
@@ -284,7 +285,7 @@ async def test_an_event_whose_handler_ignores_the_end_of_its_subscription_is_del
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(DEADLINE_S)
 
-    async with open_place() as place, EventBus(place.url, source="shop") as bus:
+    async with open_backend() as backend, EventBus(backend.url, source="shop") as bus:
         bus.session.timings = Timings(event_drain_s=0.1)
         subscription = await bus.subscribe(f"{s}.#", hear, group="a")
         await bus.publish(f"{s}.one", 1)

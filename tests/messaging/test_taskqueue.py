@@ -37,16 +37,17 @@ from fogactors.testing import EventRecorder
 from fogactors.wire import Exchange, Topology
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import declared_work, work_queue
+from tests.support.backend import Backend, OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import OpenPlace, Place
-from .support import DEADLINE_S, Got, eventually, word
+from .support import DEADLINE_S, Got, word
 
 pytestmark = pytest.mark.asyncio
 
 
 @asynccontextmanager
-async def queue_at(place: Place, name: str, **options: Any) -> AsyncIterator[TaskQueue]:
-    async with TaskQueue(place.url, name, **{"store": place.store, **options}) as queue:
+async def queue_at(backend: Backend, name: str, **options: Any) -> AsyncIterator[TaskQueue]:
+    async with TaskQueue(backend.url, name, **{"store": backend.store, **options}) as queue:
         yield queue
 
 
@@ -66,8 +67,8 @@ class Gate:
 # -- from submit to result
 
 
-async def test_a_task_is_done_by_a_worker_and_its_result_comes_back(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue, queue_at(place, queue.name) as worker:
+async def test_a_task_is_done_by_a_worker_and_its_result_comes_back(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as worker:
         seen = Got()
 
         @worker.handler("research_paper")
@@ -87,8 +88,8 @@ async def test_a_task_is_done_by_a_worker_and_its_result_comes_back(open_place: 
         assert (outcome.state, outcome.attempts, outcome.worker) == ("succeeded", 1, f"{worker.source}/{queue.name}")
 
 
-async def test_a_handle_is_the_id_as_text_and_can_be_rebuilt_from_it(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_handle_is_the_id_as_text_and_can_be_rebuilt_from_it(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         queue.register_handler("echo", _echo)
         await queue.start()
         handle = await queue.submit("echo", 7)
@@ -96,7 +97,7 @@ async def test_a_handle_is_the_id_as_text_and_can_be_rebuilt_from_it(open_place:
         assert isinstance(handle, str)
         assert handle == told == handle.id
         assert type(handle.id) is str
-        async with queue_at(place, queue.name) as elsewhere:
+        async with queue_at(backend, queue.name) as elsewhere:
             assert await elsewhere.handle(told).result(timeout=DEADLINE_S, returns=int) == 7
             with pytest.raises(WireError, match="not what was asked for"):
                 await elsewhere.handle(told).result(timeout=1, returns=str)
@@ -108,23 +109,23 @@ async def _echo(task: QueueTask[Any]) -> Any:
     return task.data
 
 
-async def test_tasks_wait_for_the_first_worker(open_place: OpenPlace):
+async def test_tasks_wait_for_the_first_worker(open_backend: OpenBackend):
     name = word()
-    async with open_place() as place:
-        async with queue_at(place, name) as queue:
+    async with open_backend() as backend:
+        async with queue_at(backend, name) as queue:
             handle = await queue.submit("echo", 1)
             assert await queue.size() == 1
-        async with queue_at(place, name) as worker:
+        async with queue_at(backend, name) as worker:
             worker.register_handler("echo", _echo)
             await worker.start()
             assert await worker.handle(handle).result(timeout=DEADLINE_S) == 1
             assert await worker.size() == 0
 
 
-async def test_workers_share_the_tasks_of_one_queue_only(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as one, queue_at(place, one.name) as two:
+async def test_workers_share_the_tasks_of_one_queue_only(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as one, queue_at(backend, one.name) as two:
         gates = {"one": Gate(), "two": Gate()}
-        async with queue_at(place, word()) as other:
+        async with queue_at(backend, word()) as other:
             others = Got()
             other.register_handler("t", others.hear)
             one.register_handler("t", gates["one"])
@@ -154,8 +155,8 @@ class Found:
     at: datetime
 
 
-async def test_data_and_results_are_typed_by_annotation(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), unknown_for_s=0) as queue:
+async def test_data_and_results_are_typed_by_annotation(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word(), unknown_for_s=0) as queue:
         at = datetime(2026, 1, 2, tzinfo=UTC)
 
         @queue.handler("paper")
@@ -179,8 +180,8 @@ async def test_data_and_results_are_typed_by_annotation(open_place: OpenPlace):
             await wrong.result(timeout=DEADLINE_S)
 
 
-async def test_a_plain_handler_runs_in_a_thread_and_blocks_no_other(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_plain_handler_runs_in_a_thread_and_blocks_no_other(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         go, threads = threading.Event(), list[int]()
 
         @queue.handler("slow")
@@ -218,8 +219,12 @@ async def test_any_callable_can_handle_tasks():
         assert await results["lambda"].result(timeout=DEADLINE_S) == "lambda"
 
 
-async def test_tasks_and_events_pass_the_correlation_id_on(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue, EventBus(place.url, source="shop") as bus:
+async def test_tasks_and_events_pass_the_correlation_id_on(open_backend: OpenBackend):
+    async with (
+        open_backend() as backend,
+        queue_at(backend, word()) as queue,
+        EventBus(backend.url, source="shop") as bus,
+    ):
         s, heard, told = word(), Got(), Got()
 
         @queue.handler("first")
@@ -244,8 +249,8 @@ async def test_tasks_and_events_pass_the_correlation_id_on(open_place: OpenPlace
 # -- priorities
 
 
-async def test_higher_priorities_go_first_and_equal_ones_in_order(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_higher_priorities_go_first_and_equal_ones_in_order(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
         @queue.handler("t")
@@ -263,8 +268,8 @@ async def test_higher_priorities_go_first_and_equal_ones_in_order(open_place: Op
         assert rest == expected
 
 
-async def test_high_priority_waits_only_for_running_tasks_and_low_ones_make_progress(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_high_priority_waits_only_for_running_tasks_and_low_ones_make_progress(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
         @queue.handler("t")
@@ -286,8 +291,8 @@ async def test_high_priority_waits_only_for_running_tasks_and_low_ones_make_prog
         assert started < 60
 
 
-async def test_low_priority_gets_one_start_in_ten_while_high_priority_waits(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_low_priority_gets_one_start_in_ten_while_high_priority_waits(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
 
         @queue.handler("t")
@@ -304,22 +309,22 @@ async def test_low_priority_gets_one_start_in_ten_while_high_priority_waits(open
 
 
 @asynccontextmanager
-async def levels_at(place: Place, name: str) -> AsyncIterator[TaskQueue]:
+async def levels_at(backend: Backend, name: str) -> AsyncIterator[TaskQueue]:
     """Skips where the broker is too old, after seeing that this is said."""
-    async with queue_at(place, word()) as queue:
+    async with queue_at(backend, word()) as queue:
         version = queue.session.bus.version
     assert version >= (4, 0)
     if version < (4, 3):
         with pytest.raises(ConfigError, match=rf"needs RabbitMQ 4\.3, and this is 4\.{version[1]}; use 'bands'"):
-            async with queue_at(place, name, priority="levels"):
+            async with queue_at(backend, name, priority="levels"):
                 raise AssertionError
         pytest.skip("levels are refused, as they should be")
-    async with queue_at(place, name, priority="levels") as queue:
+    async with queue_at(backend, name, priority="levels") as queue:
         yield queue
 
 
-async def test_priority_levels_are_strict(open_place: OpenPlace):
-    async with open_place() as place, levels_at(place, word()) as queue:
+async def test_priority_levels_are_strict(open_backend: OpenBackend):
+    async with open_backend() as backend, levels_at(backend, word()) as queue:
         order = Got()
 
         @queue.handler("t")
@@ -337,8 +342,8 @@ async def test_priority_levels_are_strict(open_place: OpenPlace):
         assert order.all == [(10, 1), (10, 5), (7, 3), (4, 6), (3, 2), (3, 4), (0, 0)]
 
 
-async def test_delays_of_high_priorities_do_not_block_those_of_low_ones(open_place: OpenPlace):
-    async with open_place() as place, levels_at(place, word()) as queue:
+async def test_delays_of_high_priorities_do_not_block_those_of_low_ones(open_backend: OpenBackend):
+    async with open_backend() as backend, levels_at(backend, word()) as queue:
         order = Got()
         queue.register_handler("t", order.hear)
         await queue.start()
@@ -351,8 +356,8 @@ async def test_delays_of_high_priorities_do_not_block_those_of_low_ones(open_pla
         assert anyio.current_time() - began < 5.5
 
 
-async def test_a_busy_worker_holds_no_more_than_its_prefetch(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_busy_worker_holds_no_more_than_its_prefetch(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         gate = Gate()
         queue.register_handler("t", gate)
         for number in range(10):
@@ -372,10 +377,10 @@ async def _is(size: Any, wanted: int) -> bool:
 # -- failing
 
 
-async def test_a_failing_task_is_retried_with_growing_delays_then_a_dead_letter(open_place: OpenPlace):
+async def test_a_failing_task_is_retried_with_growing_delays_then_a_dead_letter(open_backend: OpenBackend):
     events = Events()
     recorder = EventRecorder(events)
-    async with open_place() as place, queue_at(place, word(), events=events) as queue:
+    async with open_backend() as backend, queue_at(backend, word(), events=events) as queue:
         seen = Got()
 
         @queue.handler("fails")
@@ -421,8 +426,8 @@ async def test_retries_wait_longer_each_time_as_the_handler_or_its_policy_says()
         assert waits == {"policy": [1, 2], "asks": [0.5, 1.5]}
 
 
-async def test_a_permanent_error_is_a_dead_letter_at_once_and_a_retryable_one_is_retried(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_permanent_error_is_a_dead_letter_at_once_and_a_retryable_one_is_retried(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         runs = Got()
 
         @queue.handler("never")
@@ -448,8 +453,8 @@ async def test_a_permanent_error_is_a_dead_letter_at_once_and_a_retryable_one_is
         assert runs.all == ["never", "later", "later"]
 
 
-async def test_a_task_over_its_time_limit_has_failed(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_task_over_its_time_limit_has_failed(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         hangs = anyio.Event()
 
         @queue.handler("hangs", time_limit=0.1)
@@ -467,17 +472,21 @@ async def test_a_task_over_its_time_limit_has_failed(open_place: OpenPlace):
         assert hangs.is_set()
 
 
-async def test_a_task_without_a_handler_is_a_dead_letter_that_says_so(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), unknown_for_s=0) as queue:
+async def test_a_task_without_a_handler_is_a_dead_letter_that_says_so(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word(), unknown_for_s=0) as queue:
         queue.register_handler("known", _echo)
         await queue.start()
         with pytest.raises(TaskFailed, match=rf"worker of {queue.name} has no handler of 'unknown' \(it has: known\)"):
             await (await queue.submit("unknown")).result(timeout=DEADLINE_S)
 
 
-async def test_a_task_of_a_new_type_waits_for_a_worker_that_handles_it(open_place: OpenPlace):
+async def test_a_task_of_a_new_type_waits_for_a_worker_that_handles_it(open_backend: OpenBackend):
     name = word()
-    async with open_place() as place, queue_at(place, name, unknown_for_s=60) as old, queue_at(place, name) as new:
+    async with (
+        open_backend() as backend,
+        queue_at(backend, name, unknown_for_s=60) as old,
+        queue_at(backend, name) as new,
+    ):
         old.register_handler("known", _echo)
         await old.start()
         handle = await old.submit("new", 7)
@@ -495,8 +504,8 @@ async def _is_put_aside(handle: Handle[Any]) -> bool:
 # -- later, once, not at all
 
 
-async def test_a_delayed_task_starts_in_time_and_blocks_no_other(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_delayed_task_starts_in_time_and_blocks_no_other(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         order = Got()
         queue.register_handler(
             "t", lambda task: order.add_from_thread((task.data, anyio.from_thread.run_sync(anyio.current_time)))
@@ -510,8 +519,8 @@ async def test_a_delayed_task_starts_in_time_and_blocks_no_other(open_place: Ope
         assert 1 <= at - began < 5
 
 
-async def test_a_task_is_not_run_after_its_deadline(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_task_is_not_run_after_its_deadline(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         got = Got()
         queue.register_handler("t", got.hear)
         handle = await queue.submit("t", deadline=0.01)
@@ -522,8 +531,8 @@ async def test_a_task_is_not_run_after_its_deadline(open_place: OpenPlace):
         assert not got.all
 
 
-async def test_an_idempotency_key_makes_one_task(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue, queue_at(place, queue.name) as other:
+async def test_an_idempotency_key_makes_one_task(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as other:
         got = Got()
         queue.register_handler("pay", got.hear)
         queue.register_handler("ship", got.hear)
@@ -537,12 +546,12 @@ async def test_an_idempotency_key_makes_one_task(open_place: OpenPlace):
         assert await queue.submit("pay", 5, idempotency_key="order-8") != first
         await got.wait(3)
         assert sorted(task.data for task in got.all) == [1, 3, 5]
-        async with queue_at(place, word()) as another:  # a key is its queue's
+        async with queue_at(backend, word()) as another:  # a key is its queue's
             assert await another.submit("pay", 6, idempotency_key="order-7") != first
 
 
-async def test_an_idempotency_key_expires(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), idempotency_ttl_s=0.3) as queue:
+async def test_an_idempotency_key_expires(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word(), idempotency_ttl_s=0.3) as queue:
         first = await queue.submit("pay", 1, idempotency_key="order-7")
 
         async def is_free() -> bool:
@@ -551,8 +560,8 @@ async def test_an_idempotency_key_expires(open_place: OpenPlace):
         await eventually(is_free, "the key is free")
 
 
-async def test_a_task_is_cancelled_wherever_it_is(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue, queue_at(place, queue.name) as asker:
+async def test_a_task_is_cancelled_wherever_it_is(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as asker:
         gate, ended = Gate(), anyio.Event()
 
         @queue.handler("runs")
@@ -582,8 +591,8 @@ async def test_a_task_is_cancelled_wherever_it_is(open_place: OpenPlace):
         assert gate.got.all == ["running", "queued", "last"]
 
 
-async def test_a_thread_cannot_be_cancelled_and_the_answer_says_so(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_thread_cannot_be_cancelled_and_the_answer_says_so(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         go, runs = threading.Event(), Got()
 
         @queue.handler("blocks")
@@ -605,8 +614,8 @@ async def test_a_thread_cannot_be_cancelled_and_the_answer_says_so(open_place: O
 # -- what is known of it
 
 
-async def test_status_and_progress_of_a_task(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue, queue_at(place, queue.name) as asker:
+async def test_status_and_progress_of_a_task(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as asker:
         steps, said, go = {1: anyio.Event(), 2: anyio.Event()}, Got(), anyio.Event()
 
         @queue.handler("long")
@@ -641,8 +650,8 @@ async def test_status_and_progress_of_a_task(open_place: OpenPlace):
         assert [status.state async for status in handle.progress()] == ["succeeded"]
 
 
-async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), source="node-7") as queue:
+async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word(), source="node-7") as queue:
         queue.register_handler("t", _echo)
         await queue.start()
         orders = CommandClient(queue.session.bus)
@@ -654,8 +663,8 @@ async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_pla
         await orders.close()
 
 
-async def test_waiting_for_a_result_times_out(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_waiting_for_a_result_times_out(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         handle = await queue.submit("t")
         with pytest.raises(ResultTimeout, match=f"no result of {handle} within 0.1 s"):
             await handle.result(timeout=0.1)
@@ -665,9 +674,9 @@ async def test_waiting_for_a_result_times_out(open_place: OpenPlace):
 
 
 @pytest.mark.services
-@pytest.mark.parametrize("open_place", ["rabbitmq"], indirect=True)  # A memory:// URL always has a store.
-async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), store=None) as queue:
+@pytest.mark.parametrize("open_backend", ["rabbitmq"], indirect=True)  # A memory:// URL always has a store.
+async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word(), store=None) as queue:
         got, gate = Got(), Gate()
 
         @queue.handler("fails")
@@ -689,23 +698,23 @@ async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open
         gate.open.set()
 
 
-async def test_another_exchange_and_a_declared_queue(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_another_exchange_and_a_declared_queue(open_backend: OpenBackend):
+    async with open_backend() as backend:
         name, exchange = word(), f"{word()}.tasks"
         with pytest.raises(TopologyMismatch, match=r"exchange .* is missing"):
-            async with queue_at(place, name, exchange=exchange):
+            async with queue_at(backend, name, exchange=exchange):
                 raise AssertionError
-        async with queue_at(place, word()) as any_queue:
+        async with queue_at(backend, word()) as any_queue:
             await any_queue.session.bus.declare(Topology(exchanges=(Exchange(exchange, "direct"),)))
             with pytest.raises(TopologyMismatch, match=f"queue '?{name}.* is missing.*actors.toml"):
-                async with queue_at(place, name, exchange=exchange, declared=True):
+                async with queue_at(backend, name, exchange=exchange, declared=True):
                     raise AssertionError
             topology = declared_work(name, exchange, max_length=5)
             for each in topology.queues:
-                await place.limit(each)
+                await backend.limit(each)
             await any_queue.session.bus.declare(topology)
         for declared in (True, False):
-            async with queue_at(place, name, exchange=exchange, declared=declared) as queue:
+            async with queue_at(backend, name, exchange=exchange, declared=declared) as queue:
                 runs = Got()
 
                 @queue.handler("t")
@@ -725,8 +734,8 @@ async def test_another_exchange_and_a_declared_queue(open_place: OpenPlace):
                 assert len(runs.all) == 5
 
 
-async def test_a_task_of_another_language_needs_only_the_required_fields(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as queue:
+async def test_a_task_of_another_language_needs_only_the_required_fields(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as queue:
         got = Got()
         queue.register_handler("t", got.hear)
         await queue.start()
@@ -741,8 +750,8 @@ async def test_a_task_of_another_language_needs_only_the_required_fields(open_pl
 # -- what is refused
 
 
-async def test_invalid_arguments_are_refused_at_once(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), max_body=800) as queue:
+async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word(), max_body=800) as queue:
         for priority in (-1, 11, 2.5):
             with pytest.raises(ConfigError, match="a priority is a whole number from 0 to 10"):
                 await queue.submit("t", priority=priority)  # pyright: ignore[reportArgumentType]

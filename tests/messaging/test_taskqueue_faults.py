@@ -28,9 +28,10 @@ from fogactors.timings import Timings
 from fogactors.wire import Queue
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
+from tests.support.backend import Backend, MemoryBackend, OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import MemoryPlace, OpenPlace, Place
-from .support import DEADLINE_S, Got, eventually, word
+from .support import DEADLINE_S, Got, word
 
 RECENTLY = datetime(2026, 1, 2, tzinfo=UTC)
 
@@ -54,9 +55,9 @@ anyio.run(main, *sys.argv[1:])
 
 
 @asynccontextmanager
-async def queue_at(place: Place, name: str, **options: Any) -> AsyncIterator[tuple[TaskQueue, EventRecorder]]:
+async def queue_at(backend: Backend, name: str, **options: Any) -> AsyncIterator[tuple[TaskQueue, EventRecorder]]:
     events = Events()
-    async with TaskQueue(place.url, name, **{"store": place.store, "events": events, **options}) as queue:
+    async with TaskQueue(backend.url, name, **{"store": backend.store, "events": events, **options}) as queue:
         yield queue, EventRecorder(events)
 
 
@@ -76,13 +77,13 @@ async def letters(queue: TaskQueue, count: int) -> list[DeadLetter]:
 
 
 @asynccontextmanager
-async def mortal_worker(place: Place, name: str) -> AsyncIterator[tuple[anyio.Event, Callable[[], None]]]:
+async def mortal_worker(backend: Backend, name: str) -> AsyncIterator[tuple[anyio.Event, Callable[[], None]]]:
     """A worker that begins a task and never ends it: an event for when it has begun, and what kills it. In a process of
     its own, or where the broker is in this one the loss of its connection stands for that of its process."""
     began = anyio.Event()
-    if isinstance(place, MemoryPlace):
+    if isinstance(backend, MemoryBackend):
         with anyio.CancelScope() as scope:
-            async with queue_at(place, name, source="mortal") as (queue, _), anyio.create_task_group() as tasks:
+            async with queue_at(backend, name, source="mortal") as (queue, _), anyio.create_task_group() as tasks:
 
                 @queue.handler("long")
                 async def long(task: QueueTask[Any]) -> None:
@@ -92,13 +93,13 @@ async def mortal_worker(place: Place, name: str) -> AsyncIterator[tuple[anyio.Ev
                 await queue.start()
 
                 def kill() -> None:
-                    place.broker.kill_connection(queue.session.name)
+                    backend.broker.kill_connection(queue.session.name)
                     tasks.start_soon(queue.stop)  # it does not come back
 
                 yield began, kill
                 scope.cancel()
         return
-    command = [sys.executable, "-c", WORKER, place.url, name, place.store]
+    command = [sys.executable, "-c", WORKER, backend.url, name, backend.store]
     async with await anyio.open_process(command, stderr=None) as process, anyio.create_task_group() as tasks:
 
         async def listen() -> None:
@@ -115,9 +116,9 @@ async def mortal_worker(place: Place, name: str) -> AsyncIterator[tuple[anyio.Ev
 
 
 @pytest.mark.asyncio
-async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as (queue, recorder):
-        async with mortal_worker(place, queue.name) as (began, kill):
+async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as (queue, recorder):
+        async with mortal_worker(backend, queue.name) as (began, kill):
             handle = await queue.submit("long", 7)
             with anyio.fail_after(DEADLINE_S):
                 await began.wait()
@@ -138,9 +139,12 @@ async def test_a_task_runs_again_after_its_worker_was_killed_and_ends_once(open_
 @pytest.mark.parametrize("stored", [True, False])
 @pytest.mark.asyncio
 async def test_a_task_that_crashes_its_worker_is_a_dead_letter_and_its_neighbours_are_not(
-    open_place: OpenPlace, stored: bool
+    open_backend: OpenBackend, stored: bool
 ):
-    async with open_place() as place, queue_at(place, word(), store=place.store if stored else None) as (queue, _):
+    async with (
+        open_backend() as backend,
+        queue_at(backend, word(), store=backend.store if stored else None) as (queue, _),
+    ):
         got, runs = Got(), Got()
 
         @queue.handler("t")
@@ -164,9 +168,13 @@ async def test_a_task_that_crashes_its_worker_is_a_dead_letter_and_its_neighbour
 
 
 @pytest.mark.asyncio
-async def test_no_submitted_task_is_lost_while_connections_break(open_place: OpenPlace):
+async def test_no_submitted_task_is_lost_while_connections_break(open_backend: OpenBackend):
     name = word()
-    async with open_place() as place, queue_at(place, name) as (queue, _), queue_at(place, name) as (worker, recorder):
+    async with (
+        open_backend() as backend,
+        queue_at(backend, name) as (queue, _),
+        queue_at(backend, name) as (worker, recorder),
+    ):
         done = set[int]()
 
         @worker.handler("t")
@@ -179,7 +187,7 @@ async def test_no_submitted_task_is_lost_while_connections_break(open_place: Ope
         for number in range(200):
             if number in (50, 120):
                 started = len(recorder.of(TaskStarted))
-                place.cut()
+                backend.cut()
             for attempt in range(3):
                 try:
                     handles.append(await queue.submit("t", number, number % 11, idempotency_key=f"n-{number}"))
@@ -194,24 +202,30 @@ async def test_no_submitted_task_is_lost_while_connections_break(open_place: Ope
 
 
 @pytest.mark.asyncio
-async def test_a_submit_without_a_broker_is_an_error_in_time_and_the_worker_comes_back_with_it(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word(), publish_timeout_s=2) as (queue, _):
+async def test_a_submit_without_a_broker_is_an_error_in_time_and_the_worker_comes_back_with_it(
+    open_backend: OpenBackend,
+):
+    async with open_backend() as backend, queue_at(backend, word(), publish_timeout_s=2) as (queue, _):
         got = Got()
         queue.register_handler("t", got.hear)
         await queue.start()
-        place.down()
+        backend.down()
         await eventually(lambda: not queue.session.bus.is_open, "the connection is lost")
         with anyio.fail_after(10), pytest.raises(BusUnavailable):
             await queue.submit("t", 1)
-        place.up()
+        backend.up()
         await queue.session.bus.wait_open()
         await queue.submit("t", 2)
         await eventually(lambda: any(task.data == 2 for task in got.all), "the worker is back")
 
 
 @pytest.mark.asyncio
-async def test_deleted_queues_are_declared_again(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as (queue, _), queue_at(place, word()) as (other, _):
+async def test_deleted_queues_are_declared_again(open_backend: OpenBackend):
+    async with (
+        open_backend() as backend,
+        queue_at(backend, word()) as (queue, _),
+        queue_at(backend, word()) as (other, _),
+    ):
         got = Got()
         queue.register_handler("t", got.hear)
         await queue.start()
@@ -240,12 +254,12 @@ async def _true(condition: Callable[[], Any]) -> bool:
 
 @pytest.mark.asyncio
 @pytest.mark.system
-async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_place: OpenPlace):
+async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_backend: OpenBackend):
     name = word()
-    async with open_place() as place:
+    async with open_backend() as backend:
         for band in ("high", "normal", "low"):
-            await place.limit(Queue(work_queue(name, band), policy=work_policy(20)))
-        async with queue_at(place, name) as (queue, _), queue_at(place, word()) as (other, _):
+            await backend.limit(Queue(work_queue(name, band), policy=work_policy(20)))
+        async with queue_at(backend, name) as (queue, _), queue_at(backend, word()) as (other, _):
             accepted: list[Any] = []
 
             async def fill() -> None:
@@ -299,9 +313,9 @@ async def test_without_an_available_store_tasks_run_and_keys_are_refused():
 @pytest.mark.asyncio
 @pytest.mark.parametrize("priority", [9, 5, 1])
 async def test_a_dead_letter_says_why_and_a_replay_goes_back_to_where_it_came_from(
-    open_place: OpenPlace, priority: int
+    open_backend: OpenBackend, priority: int
 ):
-    async with open_place() as place, queue_at(place, word()) as (queue, recorder):
+    async with open_backend() as backend, queue_at(backend, word()) as (queue, recorder):
         got, broken = Got(), True
 
         @queue.handler("t")
@@ -335,8 +349,8 @@ async def test_a_dead_letter_says_why_and_a_replay_goes_back_to_where_it_came_fr
 
 
 @pytest.mark.asyncio
-async def test_bytes_that_are_no_task_are_a_dead_letter_at_once(open_place: OpenPlace):
-    async with open_place() as place, queue_at(place, word()) as (queue, _):
+async def test_bytes_that_are_no_task_are_a_dead_letter_at_once(open_backend: OpenBackend):
+    async with open_backend() as backend, queue_at(backend, word()) as (queue, _):
         queue.register_handler("t", lambda task: None)
         await queue.start()
         key = work_queue(queue.name)
@@ -349,13 +363,13 @@ async def test_bytes_that_are_no_task_are_a_dead_letter_at_once(open_place: Open
 
 
 @pytest.mark.asyncio
-async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_uncounted(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_uncounted(open_backend: OpenBackend):
+    async with open_backend() as backend:
         name, got, began, go = word(), Got(), anyio.Event(), anyio.Event()
         recorders = list[EventRecorder]()
 
         async def leave() -> None:
-            async with queue_at(place, name) as (queue, recorder):
+            async with queue_at(backend, name) as (queue, recorder):
                 recorders.append(recorder)
 
                 @queue.handler("t")
@@ -377,7 +391,7 @@ async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_
             assert not got.all
             go.set()
         assert got.all == [0]
-        async with queue_at(place, name) as (queue, _):
+        async with queue_at(backend, name) as (queue, _):
 
             @queue.handler("t")
             async def handle(task: QueueTask[int]) -> None:
@@ -437,9 +451,9 @@ async def test_a_stop_waits_as_long_as_the_drain_may_take():
 
 @pytest.mark.asyncio
 async def test_failures_are_logged_without_a_subscriber_of_log_events(
-    open_place: OpenPlace, caplog: pytest.LogCaptureFixture
+    open_backend: OpenBackend, caplog: pytest.LogCaptureFixture
 ):
-    async with open_place() as place, TaskQueue(place.url, word(), store=place.store) as queue:
+    async with open_backend() as backend, TaskQueue(backend.url, word(), store=backend.store) as queue:
 
         @queue.handler("t")
         async def fails(task: QueueTask[Any]) -> None:

@@ -12,16 +12,17 @@ import pytest
 from fogactors.core import ChildSpec
 from fogactors.errors import BusUnavailable
 from fogactors.messaging import QueueTask, TaskQueue
+from tests.support.backend import Backend, OpenBackend
+from tests.support.polling import eventually
 
-from .conftest import OpenPlace, Place
-from .support import DEADLINE_S, Got, eventually, word
+from .support import DEADLINE_S, Got, word
 
 pytestmark = pytest.mark.asyncio
 
 
 @asynccontextmanager
-async def queue_at(place: Place, name: str) -> AsyncGenerator[TaskQueue]:
-    async with TaskQueue(place.url, name, store=place.store) as queue:
+async def queue_at(backend: Backend, name: str) -> AsyncGenerator[TaskQueue]:
+    async with TaskQueue(backend.url, name, store=backend.store) as queue:
         yield queue
 
 
@@ -30,10 +31,10 @@ def _is_stopping(queue: TaskQueue) -> bool:
     return any(leaf.id == "worker" and leaf.state == "stopping" for leaf in leaves)
 
 
-async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_place: OpenPlace):
-    async with open_place() as place:
+async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_backend: OpenBackend):
+    async with open_backend() as backend:
         name, began, log = word(), Got(), list[str]()
-        async with queue_at(place, name) as worker, queue_at(place, name) as asker:
+        async with queue_at(backend, name) as worker, queue_at(backend, name) as asker:
 
             @worker.handler("t")
             async def slow(task: QueueTask[Any]) -> None:

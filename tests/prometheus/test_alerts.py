@@ -22,11 +22,11 @@ from fogactors.cli import app
 from fogactors.observe.metrics import ReportsCollector
 from fogactors.roles.metrics.reports import Reports
 from tests.images.servers import running
-from tests.integration.fog import until
 from tests.integration.page import free_port
 from tests.observe.test_metrics import FULL, SENTINEL
 from tests.services import RabbitMQ, ServiceUnavailable, skip_or_fail
 from tests.services.archive import unpacked_program
+from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
 pytestmark = pytest.mark.system
@@ -133,7 +133,7 @@ async def test_rabbitmq_serves_every_series_that_is_used(version):
     ):
         channel = await connection.channel()
         await channel.declare_queue("tasks.normal", durable=True, arguments={"x-queue-type": "quorum"})
-        await until(served, f"all of {sorted(wanted)}")  # the broker counts every five seconds
+        await eventually(served, f"all of {sorted(wanted)}")  # the broker counts every five seconds
 
 
 def page(port, path):

@@ -28,8 +28,9 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import CONTROL, DLQ_STREAM, DLX, METRICS, RESULTS, RESULTS_PENDING, TASKS
 from tests import hostile
 from tests.integration.conftest import services, shared_services
-from tests.integration.fog import Services, until
+from tests.integration.fog import Services
 from tests.integration.page import free_port
+from tests.support.polling import eventually
 from tests.tasks import fog_tasks
 
 __all__ = ["services", "shared_services"]  # fixtures
@@ -115,11 +116,11 @@ async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) 
         assert len(answers) == 3
         await orders.close()
         if queue == "metrics.node":
-            await until(lambda: drained(bus, queue), "all reports read", deadline_s)
+            await eventually(lambda: drained(bus, queue), "all reports read", deadline_s)
         if queue.startswith(DLQ_STREAM):
             good = msgspec.json.encode({"schema": "dead_letter/1", "id": "good", **hostile.FIELDS[DeadLetter]})
             await bus.publish(DLQ_STREAM, "", Message(good, type=DEAD_LETTER_TYPE))
-            await until(lambda: in_index(store, "good"), "the index goes on", deadline_s)
+            await eventually(lambda: in_index(store, "good"), "the index goes on", deadline_s)
         tasks.cancel_scope.cancel()
     assert [each for each in system.recorder.of(ActorExited) if each.exit.is_failure] == []
 

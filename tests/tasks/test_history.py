@@ -15,8 +15,8 @@ from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
 from fogactors.wire.topology import DLX
-from tests.integration.fog import until
 from tests.store.test_contract_history import chunks_in
+from tests.support.polling import eventually
 from tests.tasks import fog_tasks
 from tests.tasks.harness import fog, message
 
@@ -58,7 +58,7 @@ async def test_a_long_task_is_in_the_history_while_it_runs():
         async def is_written():
             return bool(await records(system.store))
 
-        await until(is_written, "a record")
+        await eventually(is_written, "a record")
     assert [each.state for each in await records(system.store)] == ["running", "handed_back"]
 
 
@@ -105,7 +105,7 @@ async def test_the_reaper_sets_the_limits():
         async def is_trimmed():
             return len(await chunks_in(program.context.store)) == 5
 
-        await until(is_trimmed, "a history of 1 MiB")
+        await eventually(is_trimmed, "a history of 1 MiB")
 
 
 async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
@@ -113,5 +113,5 @@ async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
         bus = program.context.make_bus("test")
         await bus.open()
         await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))
-        await until(lambda: len(program.services.keyspace.letters) == 1, "the dead letter")
+        await eventually(lambda: len(program.services.keyspace.letters) == 1, "the dead letter")
     assert [(each.id, each.state) for each in await records(program.services.keyspace)] == [("foreign-1", "failed")]

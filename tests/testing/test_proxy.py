@@ -9,7 +9,7 @@ import anyio
 import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
-from tests.bus.support import eventually as until
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 pytestmark = pytest.mark.asyncio
@@ -88,7 +88,7 @@ async def test_the_proxy_passes_data_and_ends_in_both_directions():
         await client.send_eof()
         with pytest.raises(anyio.EndOfStream):
             await client.receive()
-        await until(lambda: echo.ended == 1 and proxy.connections == 0)
+        await eventually(lambda: echo.ended == 1 and proxy.connections == 0)
 
 
 async def test_a_connection_closed_by_the_server_is_closed():
@@ -108,7 +108,7 @@ async def test_cut_resets_every_connection():
             with pytest.raises(anyio.BrokenResourceError) as caught:
                 await client.receive()
             assert isinstance(caught.value.__cause__, ConnectionResetError)
-        await until(lambda: echo.ended == 2)
+        await eventually(lambda: echo.ended == 2)
         assert (proxy.cut(), proxy.connections) == (0, 0)
         async with await dial(proxy) as three:
             assert await ask(three, b"3") == b"3"
@@ -150,7 +150,7 @@ async def test_half_open_discards_the_servers_data_and_end():
         assert await ask(client, b"one") == b"one"
         proxy.half_open()
         await client.send(b"two")
-        await until(lambda: echo.heard == b"onetwo")
+        await eventually(lambda: echo.heard == b"onetwo")
         echo.bye.set()
         assert await hears_nothing(client)
         proxy.resume()
@@ -162,7 +162,7 @@ async def test_data_discarded_by_half_open_stays_lost():
     async with world() as (echo, proxy), await dial(proxy) as client:
         proxy.half_open()
         await client.send(b"lost")
-        await until(lambda: echo.heard == b"lost")
+        await eventually(lambda: echo.heard == b"lost")
         assert await hears_nothing(client)
         proxy.resume()
         assert await ask(client, b"found") == b"found"

@@ -14,10 +14,11 @@ from playwright.async_api import async_playwright, expect
 from fogactors.config.settings import Settings
 from fogactors.runtime.program import tiers_of
 from fogactors.tasks.client.submitter import Submitter
-from tests.integration.fog import DEADLINE_S, connected, open_store, until
+from tests.integration.fog import DEADLINE_S, connected, open_store
 from tests.integration.page import free_port
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools
+from tests.support.polling import eventually
 from tests.web.shop import shop
 
 TOKEN = "a-token-for-the-tests"  # noqa: S105
@@ -82,7 +83,7 @@ class Visitor(httpx2.AsyncClient):
             return text in page
 
         try:
-            await until(look, text)
+            await eventually(look, text)
         except AssertionError:
             raise AssertionError(f"{path} does not say {text!r}: {page}") from None
         return page

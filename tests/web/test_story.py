@@ -18,13 +18,14 @@ from playwright.async_api import expect
 
 from fogactors.wire.access import User, user_definitions
 from tests.images.servers import running
-from tests.integration.fog import Fog, Services, apply_topology, until
+from tests.integration.fog import Fog, Services, apply_topology
 from tests.integration.page import free_port
 from tests.integration.test_access import TIERS, Walled
 from tests.prometheus.test_alerts import PAGE, RULES, YAML
 from tests.services import RabbitMQ
 from tests.services.archive import unpacked_program
 from tests.store.walled import AclRedis
+from tests.support.polling import eventually
 from tests.web import shop
 from tests.web.support import TOKEN, browsing, shopping, start_console, start_worker
 
@@ -77,7 +78,7 @@ async def prometheus(folder: Path, metrics_port: int):
                 return [it["labels"]["queue"] for it in alerts if it["labels"]["alertname"] == name] == queues
             return False
 
-        await until(look, f"{name} for {queues}")
+        await eventually(look, f"{name} for {queues}")
 
     async with (
         await anyio.open_process(command, cwd=folder, stdout=DEVNULL, stderr=DEVNULL) as process,
@@ -192,7 +193,7 @@ async def look_around(page, submitter):
     async def server_knows():
         return "reading 2030-02" in await (await page.request.get("/workers")).text()
 
-    await until(server_knows, "the progress of the export")
+    await eventually(server_knows, "the progress of the export")
     await expect(page.get_by_text("No task runs.")).to_be_visible()
     await click(page, "Unfreeze page", "button")
     await expect(page.get_by_role("row", name="tier-executor-heavy-shop full")).to_be_visible()

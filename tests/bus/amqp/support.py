@@ -15,8 +15,9 @@ import pytest
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import BusUnavailable
-from tests.bus.support import Names, eventually, work
+from tests.bus.support import Names, work
 from tests.services import RabbitMQ
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 

@@ -11,8 +11,9 @@ from fogactors.bus.link import BusBlocked, link_spec
 from fogactors.core import ActorSystem, Backoff
 from fogactors.errors import BusUnavailable
 from tests.bus.amqp.support import each_fails, failing, far, quiet
-from tests.bus.support import DEADLINE_S, Inbox, Names, eventually, send, work
+from tests.bus.support import DEADLINE_S, Inbox, Names, send, work
 from tests.services import RabbitMQ
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

@@ -19,8 +19,9 @@ from fogactors.bus.amqp.bus import FIRST_CONFIRM_S
 from fogactors.bus.amqp.publisher import UNCONFIRMED_MAX
 from fogactors.errors import BusUnavailable, Unroutable
 from tests.bus.amqp.support import each_fails, failing, far, quiet, through, work
-from tests.bus.support import DEADLINE_S, Inbox, Names, eventually, send
+from tests.bus.support import DEADLINE_S, Inbox, Names, send
 from tests.services import RabbitMQ
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]

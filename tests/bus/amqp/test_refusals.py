@@ -13,8 +13,9 @@ from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, BusUnavailable, FogError, MessageTooLarge, QueueMissing, Unroutable
 from tests.bus.amqp.support import failing, far, quiet
-from tests.bus.support import Inbox, Names, eventually, send, work
+from tests.bus.support import Inbox, Names, send, work
 from tests.services import RabbitMQ
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

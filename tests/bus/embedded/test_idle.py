@@ -14,7 +14,8 @@ from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.bus.embedded.idle import IDLE_S
 from fogactors.testing.clock import SkewedClock
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
-from tests.bus.support import Inbox, bodies, eventually
+from tests.bus.support import Inbox, bodies
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
 

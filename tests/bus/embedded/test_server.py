@@ -26,7 +26,7 @@ from fogactors.bus.embedded.server import serve
 from fogactors.errors import QueueMissing
 from fogactors.journal import Journal
 from fogactors.wire import Binding, Exchange, Queue, Topology
-from tests.bus.support import eventually
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
 KEY = "x"

@@ -26,9 +26,8 @@ from fogactors.tasks.events import (
 from fogactors.tasks.executor import limiter
 from fogactors.tasks.requests import Pause
 from fogactors.tasks.retry import step_for
-from fogactors.testing import eventually
 from fogactors.wire.topology import RETRY_STEPS_S
-from tests.integration.fog import until
+from tests.support.polling import eventually
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish, settled
 
@@ -78,7 +77,7 @@ async def wait_limited(handle):
     async def is_limited():
         return (await handle.status()).note == "its limit is reached"
 
-    await until(is_limited, "a task that waits for its permit")
+    await eventually(is_limited, "a task that waits for its permit")
 
 
 async def test_executors_share_the_limit_and_use_all_of_it():

@@ -22,8 +22,9 @@ from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import TaskDef
+from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks
-from tests.tasks.process.test_pool import both_loops, dead, wait_until
+from tests.tasks.process.test_pool import both_loops, dead
 
 pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform != "linux", reason="counts as Linux does")]
 
@@ -74,7 +75,7 @@ async def test_programs_of_a_task_count_and_are_killed_with_it(tmp_path: Path, o
                 pool, tasks.start_eaters, memory_mb=160 + BASE_MB, note=note, n=3, mb=100, own_session=own_session
             )
     for pid in map(int, note.read_text().split()):
-        await wait_until(lambda pid=pid: dead(pid))
+        await eventually(lambda pid=pid: dead(pid), timeout=5)
 
 
 async def test_shared_memory_counts_once() -> None:

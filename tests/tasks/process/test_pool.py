@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExce
 from fogactors.tasks.process import pool as isolation
 from fogactors.tasks.process.frames import Done, Failed, Outcome, Skipped
 from fogactors.tasks.process.pool import ProcessPool
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -52,12 +52,6 @@ async def failure(pool: ProcessPool, name: str, **args: object) -> Failed:
     outcome = await run(pool, name, **args)
     assert isinstance(outcome, Failed), outcome
     return outcome
-
-
-async def wait_until(condition: Callable[[], bool], within: float = 5) -> None:
-    with anyio.fail_after(within):
-        while not condition():  # noqa: ASYNC110  it watches processes, and they set no event
-            await anyio.sleep(0.005)
 
 
 def dead(pid: int) -> bool:
@@ -234,7 +228,7 @@ async def test_a_process_killed_during_a_task_is_a_crash(tmp_path: Path) -> None
     async with ProcessPool(1) as pool, anyio.create_task_group() as group:
 
         async def kill() -> None:
-            await wait_until(note.exists)
+            await eventually(note.exists)
             os.kill(pool.pids()[0], signal.SIGKILL)
 
         group.start_soon(kill)
@@ -247,7 +241,7 @@ async def test_a_process_killed_while_idle_fails_no_task() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
         os.kill(before, signal.SIGKILL)
-        await wait_until(lambda: not psutil.pid_exists(before))
+        await eventually(lambda: not psutil.pid_exists(before))
         assert await value(pool, "pid") != before
 
 
@@ -259,7 +253,7 @@ async def test_a_time_limit_kills_the_task_and_its_programs(tmp_path: Path) -> N
             await run(pool, "stay", note=note.as_posix(), program=True, timeout=1)
         child, program = map(int, note.read_text().split())
         assert not psutil.pid_exists(child)
-        await wait_until(lambda: dead(program))
+        await eventually(lambda: dead(program), timeout=5)
         assert await value(pool, "add", a=1) == 3
 
 
@@ -269,11 +263,11 @@ async def test_a_cancel_kills_the_task_and_its_programs(tmp_path: Path) -> None:
     async with ProcessPool(1) as pool:
         async with anyio.create_task_group() as group:
             group.start_soon(lambda: run(pool, "stay", note=note.as_posix(), program=True))
-            await wait_until(note.exists)
+            await eventually(note.exists)
             group.cancel_scope.cancel()
         child, program = map(int, note.read_text().split())
         assert not psutil.pid_exists(child)
-        await wait_until(lambda: dead(program))
+        await eventually(lambda: dead(program), timeout=5)
         assert pool.pids() == ()
 
 
@@ -287,13 +281,13 @@ async def test_children_end_with_a_killed_parent(tmp_path: Path) -> None:
     )
     parent = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT)  # noqa: ASYNC220
     try:
-        await wait_until(note.exists, within=20)
+        await eventually(note.exists, timeout=20)
         child = int(note.read_text())
         assert not dead(child)
     finally:
         parent.kill()
         parent.wait()
-    await wait_until(lambda: dead(child))
+    await eventually(lambda: dead(child), timeout=5)
 
 
 @both_loops
@@ -353,7 +347,7 @@ async def test_close_leaves_no_process_and_no_descriptor(tmp_path: Path, monkeyp
 
             group.start_soon(crash)
             assert await value(pool, "add", a=1) == 3
-            await wait_until(note.exists)
+            await eventually(note.exists)
             pids = pool.pids()
             assert len(pids) == 2
             await pool.close()
