@@ -1,10 +1,9 @@
-"""The figures of a display, made from events: counts, a rate, and the last troubles."""
+"""The figures of a display, made from events: counts, a rate, and the last errors."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
@@ -33,62 +32,50 @@ from fogactors.tasks.events import (
 from fogactors.tasks.logs import format_fields
 
 RECENT: Final = 5
-"""The number of troubles that are kept."""
-
-
-@dataclass(frozen=True, slots=True)
-class Trouble:
-    """Something that somebody should see. `at`: UTC."""
-
-    at: datetime
-    text: str
+"""The number of errors that are kept."""
 
 
 class Board(Totals):
-    """The totals of this process, with what only its display shows: `Board().attach(events)`.
+    """The totals of this process, with what only its display shows: `Board().attach(events)`."""
 
-    Args:
-        now: returns the time of day in UTC.
-    """
-
-    def __init__(self, now: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._now = now
         self.rate = Rate()
-        """Ended tasks per second. Its clock: seconds since the epoch."""
-        self.given_up: Counter[Reason] = Counter()
-        """Tasks that this process gave up on. `dead_letters` counts only where a reaper runs."""
+        """Finished tasks per second. Its clock: seconds since the epoch."""
+        self.dead_lettered: Counter[Reason] = Counter()
+        """Tasks that this process dead-lettered. `dead_letters` counts only where a reaper runs."""
         self.overflows: dict[str, int] = {}
-        """Messages that a mailbox refused or dropped, by path."""
-        self.troubles: Counter[type] = Counter()
+        """Messages that a mailbox rejected or dropped, by path."""
+        self.errors: Counter[type] = Counter()
         """Their number by class of event."""
-        self.recent: deque[Trouble] = deque(maxlen=RECENT)
+        self.recent: deque[tuple[datetime, str]] = deque(maxlen=RECENT)
+        """The time and summary of the latest errors."""
 
     def attach(self, events: Events) -> Callable[[], None]:
         """Count each of these events from now on. Return the function that ends it."""
         return events.subscribe(self.count)
 
     @property
-    def ended(self) -> Counter[TaskState]:
-        """The number of tasks that have ended, by state."""
-        ended: Counter[TaskState] = Counter()
+    def finished(self) -> Counter[TaskState]:
+        """The number of tasks that have finished, by state."""
+        finished: Counter[TaskState] = Counter()
         for lane in self.queue_totals.values():
-            ended.update(lane.ended)
-        # Where no executor had the task when it ended, only its dead letter tells of it.
-        return ended | Counter[TaskState]({"worker_lost": self.given_up["worker_lost"]})
+            finished.update(lane.ended)
+        # A task that no executor held when it finished is known only from its dead letter.
+        return finished | Counter[TaskState]({"worker_lost": self.dead_lettered["worker_lost"]})
 
     def count(self, event: object) -> None:
-        """Count an event, and keep it if it is trouble."""
+        """Count an event, and keep it if it is an error."""
         super().count(event)
         if isinstance(event, TaskDeadLettered):
-            self.given_up[event.reason] += 1
+            self.dead_lettered[event.reason] += 1
         if isinstance(event, (TaskFinished, TaskRejected)):
             self.rate.add(event.at.timestamp())
         elif isinstance(event, MailboxOverflow):
             self.overflows[event.path] = event.total
-        elif _is_trouble(event):
-            self.troubles[type(event)] += 1
-            self.recent.append(Trouble(self._now(), _summary(event)))
+        elif _is_error(event):
+            self.errors[type(event)] += 1
+            self.recent.append((datetime.now(UTC), _summary(event)))
 
 
 def _summary(event: object) -> str:
@@ -99,17 +86,17 @@ def _summary(event: object) -> str:
     return f"{type(event).__name__} {subject}: {error or format_fields(fields)}"
 
 
-def _is_trouble(event: object) -> bool:
+def _is_error(event: object) -> bool:
     match event:
         case ActorExited():
             return event.exit.is_failure
         case ResultUnrecorded():
             return event.away
         case _:
-            return isinstance(event, _TROUBLES)
+            return isinstance(event, _ERRORS)
 
 
-_TROUBLES: Final = (
+_ERRORS: Final = (
     ChildStuck,
     RestartFailed,
     SubscriberFailed,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import anyio
-from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
@@ -17,7 +17,7 @@ from rich.text import Text
 
 from fogactors.core import ActorExited, RestartFailed, SupervisorPaused
 from fogactors.observe.board import Board
-from fogactors.observe.snapshot import ProgramLike, Progress, Snapshot, TierRow, look
+from fogactors.observe.snapshot import ProgramLike, Progress, Snapshot, TierRow, take_snapshot
 from fogactors.observe.terminal import PlainTable
 from fogactors.observe.trees import tree_live
 from fogactors.tasks.events import ThreadAbandoned
@@ -36,7 +36,7 @@ async def live(
     *,
     console: Console,
     refresh_s: float = 0.25,
-    progress: Callable[[], Progress] | None = None,
+    progress: Callable[[], Progress | None] = lambda: None,
     plain: bool = False,
 ) -> None:
     """Show a program until cancelled.
@@ -49,36 +49,37 @@ async def live(
         progress: returns how far the job is, where the program has one that ends.
         plain: write lines on a terminal too.
     """
-
-    def so_far() -> Progress | None:
-        return None if progress is None else progress()
-
     # isatty as well: FORCE_COLOR makes rich call a pipe a terminal, and frames are no use in a file.
     if plain or not (console.is_interactive and console.file.isatty()):
         while True:
             await anyio.sleep(PLAIN_S)
-            line = plain_line(await look(program), board, so_far())
+            line = plain_line(await take_snapshot(program), board, progress())
             console.print(line, highlight=False, markup=False, soft_wrap=True)
     # Not rich's own refreshing: that is a thread, which would read the board while the loop writes it.
     with Live(console=console, auto_refresh=False, transient=True) as display:
         while True:
             links = (Text(f"{name}: {url}") for name, url in program.links.items())
-            display.update(Group(*links, live_view(await look(program), board, so_far())), refresh=True)
+            view = live_view(await take_snapshot(program), board, progress(), console.width)
+            display.update(Group(*links, view), refresh=True)
             await anyio.sleep(refresh_s)
 
 
 # -- the view ----------------------------------------------------------------------------------------------------------
 
 
-def live_view(snapshot: Snapshot, board: Board, progress: Progress | None = None) -> RenderableType:
+def live_view(snapshot: Snapshot, board: Board, progress: Progress | None = None, width: int = 80) -> RenderableType:
     """Return the view, the most important first: a terminal that is too low shows only the beginning."""
     parts: list[RenderableType] = []
     if progress is not None:
         parts += [_progress(progress, board.rate.per_s(snapshot.at.timestamp())), Text()]
     figures: list[RenderableType] = [tiers_table(snapshot.tiers), Text(), _queues(snapshot), Text()]
     figures += _counts(snapshot, board)
-    parts.append(_Columns(Group(*figures), tree_live(snapshot.nodes), _troubles(board) if board.recent else None))
-    return Group(*parts)
+    tree, errors = tree_live(snapshot.nodes), [Text(), _errors(board)] if board.recent else []
+    if width < WIDE:
+        return Group(*parts, *figures, *errors, Text(), tree)
+    columns = Table.grid(padding=(0, 4, 0, 0))
+    columns.add_row(Group(*figures), tree)
+    return Group(*parts, columns, *errors)
 
 
 def plain_line(snapshot: Snapshot, board: Board, progress: Progress | None = None) -> str:
@@ -86,7 +87,7 @@ def plain_line(snapshot: Snapshot, board: Board, progress: Progress | None = Non
     rate = board.rate.per_s(snapshot.at.timestamp())
     running = sum(row.load.running for row in snapshot.tiers if row.load is not None)
     if progress is None:
-        head = f"{board.ended.total()} ended, {_failed(board)} failed"
+        head = f"{board.finished.total()} finished, {_failed(board)} failed"
     else:
         head = f"{progress.done} of {progress.total} done, {progress.failed} failed"
     down = [row.tier for row in snapshot.tiers if row.load is None]
@@ -94,7 +95,7 @@ def plain_line(snapshot: Snapshot, board: Board, progress: Progress | None = Non
     if progress is not None:
         parts.append(f"ETA {eta(progress, rate)}")
     if down:
-        parts.append(f"no answer: {', '.join(down)}")
+        parts.append(f"no reply: {', '.join(down)}")
     return ", ".join(parts)
 
 
@@ -111,12 +112,12 @@ def eta(progress: Progress, rate: float) -> str:
 
 
 def tiers_table(rows: Iterable[TierRow]) -> Table:
-    """Return a table of what each executor holds. The row of one that does not answer says why."""
+    """Return a table of what each executor holds. The row of one that does not reply shows the error."""
     table = PlainTable("tier", "cpu", "memory", "running", "waiting", "helping", numbers=("running", "waiting"))
     for row in rows:
         load = row.load
         if load is None:
-            table.add_row(row.tier, Text(row.why or "no answer", style="red"))
+            table.add_row(row.tier, Text(row.error or "no reply", style="red"))
             continue
         used = load.size - load.free
         table.add_row(
@@ -143,24 +144,24 @@ def _queues(snapshot: Snapshot) -> RenderableType:
 
 
 def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
-    states = ", ".join(f"{n:,} {state}" for state, n in board.ended.most_common()) or "none yet"
-    queue_totals, troubles = board.queue_totals.values(), board.troubles
+    states = ", ".join(f"{n:,} {state}" for state, n in board.finished.most_common()) or "none yet"
+    queue_totals, errors = board.queue_totals.values(), board.errors
     others = {
         "retried": sum(lane.retried for lane in queue_totals),
-        "handed back": sum(lane.requeued for lane in queue_totals),
-        "dead letters": board.given_up.total(),
+        "requeued": sum(lane.requeued for lane in queue_totals),
+        "dead letters": board.dead_lettered.total(),
         "worker crashes": sum(lane.crashed for lane in queue_totals),
-        "abandoned threads": troubles[ThreadAbandoned],
-        "actor failures": troubles[ActorExited] + troubles[RestartFailed],
+        "abandoned threads": errors[ThreadAbandoned],
+        "actor failures": errors[ActorExited] + errors[RestartFailed],
         "actor restarts": board.restarts,
-        "pauses": troubles[SupervisorPaused],
+        "pauses": errors[SupervisorPaused],
         "duplicates": board.duplicates,
-        "refused messages": sum(board.overflows.values()),
+        "rejected messages": sum(board.overflows.values()),
     }
     rate = board.rate.per_s(snapshot.at.timestamp())
     lines = [
         Text(f"{sum(lane.started for lane in queue_totals):,} started, {rate:.0f} tasks/s"),
-        Text(f"ended: {states}"),
+        Text(f"finished: {states}"),
         Text(", ".join(f"{n:,} {what}" for what, n in others.items() if n), style="yellow"),
     ]
     if board.store_unavailable:
@@ -168,12 +169,12 @@ def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
     return [line for line in lines if line.plain]
 
 
-def _troubles(board: Board) -> Group:
+def _errors(board: Board) -> Group:
     # Not a table, because one that is too wide cuts all its columns, the times included.
-    lines = [Text("trouble", style="dim")]
-    for trouble in board.recent:
-        at = (f"{trouble.at.astimezone():%H:%M:%S}  ", "dim")
-        lines.append(Text.assemble(at, printable(trouble.text), no_wrap=True, overflow="ellipsis"))
+    lines = [Text("errors", style="dim")]
+    for time, summary in board.recent:
+        at = (f"{time.astimezone():%H:%M:%S}  ", "dim")
+        lines.append(Text.assemble(at, printable(summary), no_wrap=True, overflow="ellipsis"))
     return Group(*lines)
 
 
@@ -193,21 +194,4 @@ def _progress(progress: Progress, rate: float) -> Table:
 
 
 def _failed(board: Board) -> int:
-    return board.ended.total() - board.ended["succeeded"]
-
-
-class _Columns:
-    """Figures and tree side by side, with the troubles below. On a narrow console the tree comes last."""
-
-    def __init__(self, figures: RenderableType, tree: RenderableType, troubles: RenderableType | None) -> None:
-        self._figures = figures
-        self._tree = tree
-        self._troubles = [] if troubles is None else [Text(), troubles]
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        if options.max_width < WIDE:
-            yield Group(self._figures, *self._troubles, Text(), self._tree)
-        else:
-            grid = Table.grid(padding=(0, 4, 0, 0))
-            grid.add_row(self._figures, self._tree)
-            yield Group(grid, *self._troubles)
+    return board.finished.total() - board.finished["succeeded"]

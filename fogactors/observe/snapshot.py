@@ -9,6 +9,7 @@ from typing import Final, Protocol
 
 import anyio
 
+from fogactors.bus.embedded.broker import QueueDepth
 from fogactors.core import ActorNode, ActorSystem
 from fogactors.errors import FogError
 from fogactors.tasks.executor.run_queue import Load
@@ -20,20 +21,6 @@ LOAD_TIMEOUT_S: Final = 0.5
 EXECUTOR: Final = "tier-executor-"
 
 
-class Depth(Protocol):
-    """The messages of a queue: `ready` ones wait, consumers have the `unsettled` ones, `stalled` dead letters are
-    refused."""
-
-    @property
-    def ready(self) -> int: ...
-    @property
-    def unsettled(self) -> int: ...
-    @property
-    def stalled(self) -> int: ...
-    @property
-    def consumers(self) -> int: ...
-
-
 class ProgramLike(Protocol):
     """The part of `fogactors.runtime.program.Program` that a display needs."""
 
@@ -41,16 +28,16 @@ class ProgramLike(Protocol):
     def system(self) -> ActorSystem: ...
     @property
     def links(self) -> Mapping[str, str]: ...
-    async def depths(self) -> Mapping[str, Depth]: ...
+    async def depths(self) -> Mapping[str, QueueDepth]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class TierRow:
-    """The executor of a tier. Without a `load` it is down or slow, and `why` says so."""
+    """The executor of a tier. Without a `load` it is down or slow, and `error` gives the reason."""
 
     tier: str
     load: Load | None
-    why: str = ""
+    error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +46,7 @@ class Snapshot:
 
     at: datetime
     tiers: tuple[TierRow, ...]
-    depths: Mapping[str, Depth]
+    depths: Mapping[str, QueueDepth]
     nodes: tuple[ActorNode, ...]
 
 
@@ -72,7 +59,7 @@ class Progress:
     failed: int
 
 
-async def look(program: ProgramLike) -> Snapshot:
+async def take_snapshot(program: ProgramLike) -> Snapshot:
     """Return the state of a program, after at most `LOAD_TIMEOUT_S` whatever its executors do."""
     nodes = program.system.tree()
     executors = list(_executors(nodes))

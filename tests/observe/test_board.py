@@ -1,4 +1,4 @@
-"""The board counts what events say, keeps the last troubles, and stays small."""
+"""The board counts what events say, keeps the last errors, and stays small."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -23,7 +23,7 @@ FACTS |= {"at": AT}
 
 @pytest.fixture
 def board() -> Board:
-    return Board(now=lambda: AT)
+    return Board()
 
 
 def test_a_task_from_start_to_end(board):
@@ -37,7 +37,7 @@ def test_a_task_from_start_to_end(board):
     detach()
     events.emit(started)
     assert [lane.started for lane in board.queue_totals.values()] == [1, 1]
-    assert dict(board.ended) == {"succeeded": 1, "failed": 1}
+    assert dict(board.finished) == {"succeeded": 1, "failed": 1}
 
 
 def test_a_task_that_its_workers_did_not_survive_has_ended_once(board):
@@ -46,7 +46,7 @@ def test_a_task_that_its_workers_did_not_survive_has_ended_once(board):
     board.count(lost)  # an executor gave it up, which says more
     board.count(TaskFinished(**FACTS, state="worker_lost", run_s=0))
     board.count(replace(lost, reason="failed"))
-    assert dict(board.ended) == {"worker_lost": 2}
+    assert dict(board.finished) == {"worker_lost": 2}
 
 
 def test_actors(board):
@@ -57,25 +57,25 @@ def test_actors(board):
     board.count(SupervisorPaused(path="a", at=4.0, child="b", delay_s=1.5, pauses=1))
     for total in (1, 2, 4):
         board.count(MailboxOverflow(path="a/b", at=5.0, policy="reject", total=total))
-    assert (board.restarts, board.troubles) == (1, {ActorExited: 1, SupervisorPaused: 1})
+    assert (board.restarts, board.errors) == (1, {ActorExited: 1, SupervisorPaused: 1})
     assert board.overflows == {"a/b": 4}
-    assert [each.text for each in board.recent] == [
+    assert [text for _, text in board.recent] == [
         "ActorExited a/b: ValueError: x",
         "SupervisorPaused a: child=b delay_s=1.5 pauses=1",
     ]
 
 
-def test_a_store_that_is_unavailable_is_trouble_and_one_that_recovers_is_none(board):
+def test_store_outage_is_an_error_but_recovery_is_not(board):
     away = ResultUnrecorded(at=AT, worker="n/light", away=True, error="silent")
     board.count(away)
     board.count(replace(away, away=False))
-    assert [each.text.partition(" ")[2] for each in board.recent] == ["n/light: silent"]
+    assert [text.partition(" ")[2] for _, text in board.recent] == ["n/light: silent"]
 
 
-def test_troubles_are_bounded_and_of_one_line(board):
+def test_errors_are_bounded_and_of_one_line(board):
     for number in range(RECENT + 3):
         board.count(WorkerCrashed(**FACTS, error=f"{number}\nTraceback"))
-    assert [each.text for each in board.recent] == [f"WorkerCrashed t: {number}" for number in range(3, RECENT + 3)]
+    assert [text for _, text in board.recent] == [f"WorkerCrashed t: {number}" for number in range(3, RECENT + 3)]
 
 
 def test_unknown_events_pass(board):

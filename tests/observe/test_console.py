@@ -13,7 +13,7 @@ from fogactors.core import Actor, ActorNode, ActorSystem, ChildSpec, Intensity, 
 from fogactors.observe import console as console_module
 from fogactors.observe.board import Board
 from fogactors.observe.console import eta, live, live_view, plain_line
-from fogactors.observe.snapshot import Progress, Snapshot, TierRow, look
+from fogactors.observe.snapshot import Progress, Snapshot, TierRow, take_snapshot
 from fogactors.observe.trees import tree_live, tree_spec
 from fogactors.tasks.events import TaskFinished, TaskStarted, WorkerCrashed
 from fogactors.tasks.executor.run_queue import Load
@@ -68,7 +68,7 @@ def test_tree_live():
 
 
 def test_view():
-    board = Board(now=lambda: AT)
+    board = Board()
     board.count(TaskStarted(**FACTS, wait_s=0))
     board.count(TaskFinished(**FACTS, state="failed", run_s=0))
     board.count(WorkerCrashed(**FACTS, error="was ended by SIGKILL"))
@@ -77,7 +77,7 @@ def test_view():
     assert row_of(text, "q.busy") == "q.busy 12 3 1"
     assert "q.idle" not in text
     assert "1 started, 1 tasks/s" in text
-    assert "ended: 1 failed" in text
+    assert "finished: 1 failed" in text
     assert "1 worker crashes" in text
     assert "restarting" in text
     assert "WorkerCrashed t: was ended by SIGKILL" in text
@@ -87,9 +87,9 @@ def test_view():
 def test_view_fits(width):
     board = Board()
     board.count(WorkerCrashed(**FACTS, error="a long reason " * 20))
-    text = text_of(live_view(snapshot(), board, Progress(1, 3, 0)), width)
+    text = text_of(live_view(snapshot(), board, Progress(1, 3, 0), width), width)
     assert re.search(r"^\d\d:\d\d:\d\d  WorkerCrashed t: a long reason", text, re.MULTILINE)
-    assert (text.index("trouble") < text.index("actor")) == (width == 80), "a low terminal cuts the tree first"
+    assert (text.index("errors") < text.index("actor")) == (width == 80), "a low terminal cuts the tree first"
     lines = text.splitlines()
     assert max(map(len, lines)) <= width
     beside = any("light" in line and "root" in line for line in lines)
@@ -109,7 +109,7 @@ def test_an_executor_that_does_not_answer():
     text = text_of(live_view(down, board))
     assert "root/executor is restarting" in text
     assert "0.38 of 0.5" in row_of(text, "big")
-    assert plain_line(down, board) == "0 ended, 0 failed, 3 running, 0 tasks/s, no answer: light"
+    assert plain_line(down, board) == "0 finished, 0 failed, 3 running, 0 tasks/s, no reply: light"
 
 
 def test_empty_queues_and_stalled_dead_letters():
@@ -151,18 +151,18 @@ def tier_of(name: str, *, slow: bool) -> SupervisorSpec:
 
 
 @pytest.mark.asyncio
-async def test_look_bears_a_slow_executor_and_one_that_is_down(monkeypatch):
+async def test_take_snapshot_bears_a_slow_executor_and_one_that_is_down(monkeypatch):
     monkeypatch.setattr("fogactors.observe.snapshot.LOAD_TIMEOUT_S", 0.05)
     down = SupervisorSpec(id="tier-executor-down")
     root = SupervisorSpec(id="root", children=(tier_of("good", slow=False), tier_of("slow", slow=True), down))
     async with ActorSystem() as system:
         await system.start(root)
-        good, slow, gone = (await look(program_of(system))).tiers
+        good, slow, gone = (await take_snapshot(program_of(system))).tiers
     assert (good.tier, good.load) == ("good", LOAD)
     assert slow.load is None
-    assert "did not answer" in slow.why
+    assert "did not answer" in slow.error
     assert gone.load is None
-    assert "root/tier-executor-down/executor is not started" in gone.why
+    assert "root/tier-executor-down/executor is not started" in gone.error
 
 
 class Terminal(io.StringIO):
