@@ -55,7 +55,7 @@ def test_errors_name_what_the_user_wrote(text, env, names):
 
 
 @pytest.mark.parametrize("variable", ["FOGACTORS_COORD__URL", "FOGACTORS_COORD__URL_FILE"])
-@pytest.mark.anyio
+@pytest.mark.asyncio
 async def test_service_argument_overrides_old_variable(variable, monkeypatch):
     monkeypatch.setenv(variable, "secret")
     settings = await Service("shop", url="memory://a", store="memory://a").settings()
