@@ -20,6 +20,7 @@ from typing import Any, TypeVar, overload
 from fogactors.blocking.events import check_plain
 from fogactors.blocking.facade import Face, options_of
 from fogactors.blocking.program import broker_url, program_name
+from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.messaging.rpc_client import RPCClient as AsyncRPCClient
 from fogactors.messaging.rpc_server import RPCServer as AsyncRPCServer
 from fogactors.messaging.rpc_server import RPCServerOptions
@@ -103,7 +104,12 @@ class RPCClient(Face[AsyncRPCClient]):
     """
 
     def __init__(
-        self, url: str | None = None, *, name: str = "", exchange: str = RPC, connect_timeout_s: float = 10.0
+        self,
+        url: str | None = None,
+        *,
+        name: str = "",
+        exchange: str = RPC,
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> None:
         super().__init__()
         self.url = url

@@ -21,6 +21,7 @@ from fogactors.blocking.handle import Handle
 from fogactors.blocking.program import broker_url
 from fogactors.messaging.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
 from fogactors.messaging.taskqueue import TaskQueue as AsyncTaskQueue
+from fogactors.tasks.times import DRAIN_S
 from fogactors.wire.work import work_topology
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -94,7 +95,7 @@ class TaskQueue(Face[AsyncTaskQueue], TaskQueueOptions):
 
         return register
 
-    def start_worker(self, prefetch_count: int = 1, *, drain_s: float = 20.0) -> None:
+    def start_worker(self, prefetch_count: int = 1, *, drain_s: float = DRAIN_S) -> None:
         """Work, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
         Then running tasks may finish within `drain_s`, the others go back to the queue, and it returns.

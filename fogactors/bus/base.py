@@ -20,6 +20,8 @@ from msgspec import Struct
 
 from fogactors.wire.topology import Topology
 
+CONNECT_TIMEOUT_S = 10.0
+PUBLISH_TIMEOUT_S = 10.0
 MAX_BODY = 1024 * 1024
 """Bytes of a body that `publish` accepts by default (1 MiB)."""
 
@@ -195,7 +197,7 @@ class Bus(Protocol):
         ...
 
     async def publish(
-        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = 10.0
+        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
         """Hand a message to the broker; returns when it has it (publisher confirm).
 

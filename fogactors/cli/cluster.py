@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 from typing import Annotated, Final
 
 import anyio
@@ -17,7 +18,6 @@ from fogactors.cluster.data import DataDir
 from fogactors.cluster.look import look_at
 from fogactors.cluster.plan import View, why_not_recover
 from fogactors.cluster.server import environment
-from fogactors.config.cluster import cluster_config
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, StoreError
 from fogactors.roles.sentinel.former import blank_lease
@@ -49,15 +49,15 @@ async def recover(
 
     Run it on the node that has kept its data. It does nothing while a majority may come back."""
     settings = load_settings()
-    config = cluster_config(settings)
-    if config is None:
+    config = settings.cluster
+    if config.node not in config.nodes:
         raise ConfigError(
             "[cluster] nodes does not name this node; run this in the container of the broker that is left"
         )
     given_up = frozenset(node_name(each) for each in lost or ())
     if unknown := sorted(given_up - {*config.peers}):
         raise ConfigError(f"--lost {unknown[0]}: expected one of {', '.join(config.peers)}")
-    data = DataDir(config.data_dir, config.node)
+    data = DataDir(Path(config.data_dir), config.node)
     view = await _look(settings, config, data, given_up)
     why = why_not_recover(view)
     if why:

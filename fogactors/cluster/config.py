@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import socket
 from dataclasses import dataclass
-from ipaddress import IPv4Network
-from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
-from fogactors.errors import SpecError
+from msgspec import Meta
+
+from fogactors.ranges import Count, Seconds
 
 PREFIX: Final = "rabbit"
 """The part of a node's name before its host, by default."""
+
+
+def host_name() -> str:
+    """Return this host's name up to the first dot, because a node name is one word of a routing key."""
+    return socket.gethostname().partition(".")[0] or "localhost"
 
 
 def node_name(name: str) -> str:
@@ -24,40 +30,45 @@ def host_of(node: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """The node of this host and its cluster. Times are in seconds. Raises `SpecError`.
+    """The keys of `[cluster]`. Host names are expanded to node names, and times are in seconds.
 
     Attributes:
         node: RabbitMQ's name of the node, such as `rabbit@rabbitmq1`.
         nodes: The names of all nodes, this one included.
         data_dir: The folder that contains the node's own, RabbitMQ's MNESIA_BASE.
-        cookie_file: The Erlang cookie, which is copied to `data_dir`; None: it is in the home directory already.
+        cookie_file: The Erlang cookie, which is copied to `data_dir`; empty: it is in the home directory already.
         command: Words before each of RabbitMQ's programs, such as those that enter a container.
-        network: The network on which the nodes talk to each other; None: every network of the host.
+        network: The network on which the nodes talk to each other; empty: every network of the host.
     """
 
-    node: str
-    nodes: tuple[str, ...]
-    data_dir: Path
-    cookie_file: Path | None = None
-    command: tuple[str, ...] = ()
+    nodes: tuple[str, ...] = ("rabbitmq1", "rabbitmq2", "rabbitmq3")
+    node: str = ""
+    data_dir: str = "/var/lib/rabbitmq/mnesia"
+    cookie_file: str = ""
     server: str = "rabbitmq-server"
-    epmd_port: int = 4369
-    network: IPv4Network | None = None
-    redis_wait_s: float = 120.0
-    master_wait_s: float = 180.0
-    reach_tries: int = 30
-    reach_every_s: float = 5.0
-    boot_s: float = 300.0
-    forgotten_s: float = 30.0
-    watch_s: float = 30.0
-    lease_s: float = 15.0
-    stop_wait_s: float = 150.0
-    stop_drain_s: float = 30.0
-    stop_s: float = 60.0
+    command: tuple[str, ...] = ()
+    epmd_port: Annotated[int, Meta(ge=1, le=65_535)] = 4369
+    network: str = ""
+    redis_wait_s: Seconds = 120.0
+    master_wait_s: Seconds = 180.0
+    reach_tries: Count = 30
+    reach_every_s: Seconds = 5.0
+    boot_s: Seconds = 300.0
+    forgotten_s: Seconds = 30.0
+    watch_s: Seconds = 30.0
+    lease_s: Seconds = 15.0
+    stop_wait_s: Seconds = 150.0
+    stop_drain_s: Seconds = 30.0
+    stop_s: Seconds = 60.0
 
     def __post_init__(self) -> None:
-        if self.node not in self.nodes:
-            raise SpecError(f"this node is {self.node}, which is none of [cluster] nodes: {', '.join(self.nodes)}")
+        object.__setattr__(self, "node", node_name(self.node or host_name()))
+        object.__setattr__(self, "nodes", tuple(map(node_name, self.nodes)))
+
+    @property
+    def stop_budget_s(self) -> float:
+        """The longest that a graceful stop may take, with a margin of 30 s."""
+        return self.stop_wait_s + self.stop_drain_s + self.stop_s + 30.0
 
     @property
     def peers(self) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
 from subprocess import DEVNULL
 
 import anyio
@@ -31,31 +32,31 @@ def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str
     Raises `ConfigError` when this host is not on that network."""
     ours = {
         "RABBITMQ_NODENAME": config.node,
-        "RABBITMQ_MNESIA_BASE": str(config.data_dir),
+        "RABBITMQ_MNESIA_BASE": config.data_dir,
         # Without it the start script stays as the parent of the Erlang machine, and we would signal the script.
         "RABBITMQ_ALLOW_INPUT": "true",
         "ERL_EPMD_PORT": str(config.epmd_port),
     }
-    if config.cookie_file is not None:
-        ours["HOME"] = str(config.data_dir)
-    if config.network is not None:
-        address = _address_in(config.network)
+    if config.cookie_file:
+        ours["HOME"] = config.data_dir
+    if config.network:
+        address = _address_in(IPv4Network(config.network))
         ours["ERL_EPMD_ADDRESS"] = str(address)
         ours["ERL_AFLAGS"] = f"-kernel inet_dist_use_interface {_term(address)}"
-        ours["ERL_INETRC"] = str(config.data_dir / _NAMES)
+        ours["ERL_INETRC"] = str(Path(config.data_dir, _NAMES))
     # The sentinel's own settings contain passwords.
     return {key: value for key, value in inherited.items() if not key.startswith("FOGACTORS_")} | ours
 
 
 def place_cookie(config: ClusterConfig) -> None:
     """Copy the cookie to where Erlang looks for it. Erlang refuses one that others can read. Raises `DataError`."""
-    if config.cookie_file is None:
+    if not config.cookie_file:
         return
-    cookie = config.data_dir / ".erlang.cookie"
+    cookie = Path(config.data_dir, ".erlang.cookie")
     fresh = cookie.with_name(".erlang.cookie.new")
     try:
-        config.data_dir.mkdir(parents=True, exist_ok=True)
-        text = config.cookie_file.read_text(encoding="ascii").strip()
+        Path(config.data_dir).mkdir(parents=True, exist_ok=True)
+        text = Path(config.cookie_file).read_text(encoding="ascii").strip()
         private_file(fresh, text)
         fresh.rename(cookie)
     except (OSError, UnicodeError) as error:
@@ -65,12 +66,12 @@ def place_cookie(config: ClusterConfig) -> None:
 def place_names(config: ClusterConfig) -> None:
     """Tell Erlang the address of its own host on the nodes' network: /etc/hosts of a container on several networks has
     an address for each, in any order. Raises `DataError`."""
-    if config.network is None:
+    if not config.network:
         return
-    own = f'{{host, {_term(_address_in(config.network))}, ["{host_of(config.node)}"]}}.'
+    own = f'{{host, {_term(_address_in(IPv4Network(config.network)))}, ["{host_of(config.node)}"]}}.'
     try:
-        config.data_dir.mkdir(parents=True, exist_ok=True)
-        (config.data_dir / _NAMES).write_text(f'{own}\n{{hosts_file, ""}}.\n{{lookup, [file, native]}}.\n')
+        Path(config.data_dir).mkdir(parents=True, exist_ok=True)
+        Path(config.data_dir, _NAMES).write_text(f'{own}\n{{hosts_file, ""}}.\n{{lookup, [file, native]}}.\n')
     except OSError as error:
         raise DataError(f"the address of this node cannot be written to {config.data_dir}: {error}") from error
 

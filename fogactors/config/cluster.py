@@ -1,36 +1,16 @@
-"""Make the configuration of a RabbitMQ node, and the definitions that it imports, from the settings."""
+"""Build the definitions that a RabbitMQ node imports from the settings."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict
-from ipaddress import IPv4Network
-from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.config.settings import Settings, users_of
 from fogactors.config.topology import topology_of
 from fogactors.wire.access import User, user_definitions
 from fogactors.wire.definitions import definitions
-
-
-def cluster_config(settings: Settings) -> ClusterConfig | None:
-    """Return the sentinel's configuration; None: this host is not a node of the cluster."""
-    given = settings.cluster
-    node, nodes = node_name(given.node), tuple(node_name(each) for each in given.nodes)
-    if node not in nodes:
-        return None
-    changed: dict[str, Any] = {
-        "node": node,
-        "nodes": nodes,
-        "data_dir": Path(given.data_dir),
-        "cookie_file": Path(given.cookie_file) if given.cookie_file else None,
-        "network": IPv4Network(given.network) if given.network else None,
-    }
-    return ClusterConfig(**(asdict(given) | changed))
 
 
 def broker_definitions(settings: Settings, *, queues: bool) -> Mapping[str, Any]:

@@ -8,7 +8,6 @@ unwise, or that need the task modules, are in `fogactors.config.check`.
 from __future__ import annotations
 
 import re
-import socket
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from ipaddress import IPv4Network
@@ -19,7 +18,9 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from msgspec import Meta
 
+from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.bus.hosts import parse_hosts
+from fogactors.cluster.config import ClusterConfig, host_name
 from fogactors.config.load import dotted, load_tables, override, wrong
 from fogactors.config.topology import (
     Conflict,
@@ -32,14 +33,15 @@ from fogactors.config.topology import (
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
 from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
+from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.store.schedules import Missed, Overlap, Timing
-from fogactors.store.steps import STEP_TTL_S
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
-from fogactors.tasks.deadletter import DlqPolicy
+from fogactors.tasks.deadletter import DlqConfig
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
-from fogactors.tasks.task import LEASE_S
-from fogactors.tasks.tiers import Tier
-from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, longest_s
+from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
+from fogactors.tasks.tiers import DEFAULT_TIERS, Tier
+from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, EVENTS_MAX_LENGTH
 from fogactors.wire.url import MEMORY, with_quoted_login
@@ -54,7 +56,7 @@ Name = Annotated[
     str,
     Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
 ]
-Service = Annotated[
+ServiceName = Annotated[
     str,
     Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
 ]
@@ -73,9 +75,8 @@ PublicUrl = Annotated[
 ]
 
 
-def _host_name() -> str:
-    """Return this host's name up to the first dot: node names are one word of a routing key."""
-    return socket.gethostname().partition(".")[0] or "localhost"
+_EXECUTOR: Final = ExecutorConfig(node="", tier="")
+"""The defaults of the settings that executors use."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,19 +87,19 @@ class NodeSettings:
 
     def __post_init__(self) -> None:
         if not self.name:
-            object.__setattr__(self, "name", _host_name())
+            object.__setattr__(self, "name", host_name())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BusSettings:
     url: str = field(default=MEMORY, repr=False)  # it may have a password
     management_url: str = field(default="", repr=False)
-    boot_wait_s: Delay = 10.0
+    boot_wait_s: Delay = CONNECT_TIMEOUT_S
     setup_wait_s: Delay = 0.0
     reconnect_max_s: Seconds = 0.25
-    publish_timeout_s: Seconds = 10.0
+    publish_timeout_s: Seconds = PUBLISH_TIMEOUT_S
     consumer_timeout_s: Annotated[float, Meta(gt=SETTLE_MARGIN_S, le=YEAR_S)] = CONSUMER_TIMEOUT_S
-    max_body_bytes: Count = 1_048_576
+    max_body_bytes: Count = MAX_BODY
 
     @property
     def max_time_limit_s(self) -> float:
@@ -114,10 +115,10 @@ class BusSettings:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSettings:
     url: str = field(default=MEMORY, repr=False)  # it may have a password
-    result_ttl_s: Seconds = 900.0
-    result_inline_bytes: Count = 65_536
+    result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
+    result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
-    step_ttl_s: Seconds = STEP_TTL_S
+    step_ttl_s: Seconds = _EXECUTOR.step_ttl_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,21 +129,14 @@ class TlsSettings:
     key_file: str = ""
 
 
-DEFAULT_TIERS: Final = (
-    Tier(name="light", cpu=0.5, memory_mb=512, slots=4),
-    Tier(name="medium", cpu=0.75, memory_mb=768, slots=2),
-    Tier(name="heavy", cpu=1.0, memory_mb=1024, slots=2),
-)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorSettings:
-    look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = 1
+    look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = _EXECUTOR.look_ahead
     guarantee_every: Annotated[int, Meta(ge=2)] = 10
-    help_after_s: Delay = 0.25
+    help_after_s: Delay = _EXECUTOR.help_after_s
     help_grace_s: Seconds = 1.0
-    drain_s: Seconds = 20.0
-    watchdog_s: Seconds = 10.0
+    drain_s: Seconds = _EXECUTOR.drain_s
+    watchdog_s: Seconds = _EXECUTOR.watchdog_s
     feed: Literal["each", "off"] = "each"
 
 
@@ -150,11 +144,11 @@ class ExecutorSettings:
 class TasksSettings:
     modules: tuple[str, ...] = ()
     service: str = ""
-    time_limit_s: Seconds = 1500.0
-    recycle_after: Count = 200
-    process_start_s: Seconds = 20.0
-    unknown_for_s: Delay = UNKNOWN_FOR_S
-    limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = LEASE_S
+    time_limit_s: Seconds = _EXECUTOR.time_limit_s
+    recycle_after: Count = RECYCLE_AFTER
+    process_start_s: Seconds = START_TIMEOUT_S
+    unknown_for_s: Delay = _EXECUTOR.unknown_for_s
+    limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = _EXECUTOR.limit_lease_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,26 +160,10 @@ class SupervisionSettings:
     mailbox: Count = 1000
 
 
-# Not `HeartbeatConfig` and `MetricsConfig`: importing the roles would double the time that a command takes to start.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatSettings:
-    interval_s: Seconds = 30.0
-    ttl_s: Seconds = 90.0
-    loop_blocked_s: Seconds = 30.0
-    loop_dead_s: Seconds = 60.0
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbeSettings:
     host: str = "127.0.0.1"
     port: Port = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MetricsSettings(ProbeSettings):
-    interval_s: Delay = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,63 +184,6 @@ class ConsoleUserSettings:
     name: str
     role: Literal["viewer", "operator"] = "viewer"
     password: Secret = field(default="", repr=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterSettings:
-    """`fogactors.config.cluster` makes the sentinel's `ClusterConfig` of it."""
-
-    nodes: tuple[str, ...] = ("rabbitmq1", "rabbitmq2", "rabbitmq3")
-    node: str = ""
-    data_dir: str = "/var/lib/rabbitmq/mnesia"
-    cookie_file: str = ""
-    server: str = "rabbitmq-server"
-    command: tuple[str, ...] = ()
-    epmd_port: Annotated[int, Meta(ge=1, le=65_535)] = 4369
-    network: str = ""
-    redis_wait_s: Seconds = 120.0
-    master_wait_s: Seconds = 180.0
-    reach_tries: Count = 30
-    reach_every_s: Seconds = 5.0
-    boot_s: Seconds = 300.0
-    forgotten_s: Seconds = 30.0
-    watch_s: Seconds = 30.0
-    lease_s: Seconds = 15.0
-    stop_wait_s: Seconds = 150.0
-    stop_drain_s: Seconds = 30.0
-    stop_s: Seconds = 60.0
-
-    def __post_init__(self) -> None:
-        if not self.node:
-            object.__setattr__(self, "node", _host_name())
-
-    @property
-    def stop_budget_s(self) -> float:
-        """The longest that an orderly stop may take, with 30 s to spare."""
-        return self.stop_wait_s + self.stop_drain_s + self.stop_s + 30.0
-
-
-_KEEP: Final = DlqPolicy()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DlqSettings:
-    """A policy for each reason, and the age limit of the stream, which the broker takes in whole seconds."""
-
-    retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = 604_800
-    failed: DlqPolicy = _KEEP
-    time_limit: DlqPolicy = _KEEP
-    memory_limit: DlqPolicy = _KEEP
-    expired: DlqPolicy = _KEEP
-    worker_lost: DlqPolicy = _KEEP
-    unknown_task: DlqPolicy = _KEEP
-    bad_arguments: DlqPolicy = _KEEP
-    malformed: DlqPolicy = _KEEP
-    rejected: DlqPolicy = _KEEP
-    unrecorded: DlqPolicy = _KEEP
-
-    def by_reason(self) -> dict[Reason, DlqPolicy]:
-        return {reason: getattr(self, reason) for reason in get_args(Reason)}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -306,7 +227,7 @@ class UserSettings:
     name: str
     roles: tuple[str, ...]
     tiers: tuple[str, ...] = ()
-    services: tuple[Service, ...] = ()
+    services: tuple[ServiceName, ...] = ()
     login: Name = ""
     password: str = field(default="", repr=False)
     password_sha256: Sha256 = field(default="", repr=False)
@@ -363,15 +284,15 @@ class Settings:
     executor: ExecutorSettings = ExecutorSettings()
     tasks: TasksSettings = TasksSettings()
     supervision: SupervisionSettings = SupervisionSettings()
-    heartbeat: HeartbeatSettings = HeartbeatSettings()
+    heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
     probe: ProbeSettings = ProbeSettings()
-    metrics: MetricsSettings = MetricsSettings()
+    metrics: MetricsConfig = field(default_factory=MetricsConfig)
     history: HistoryConfig = field(default_factory=HistoryConfig)
     up: UpSettings = UpSettings()
     console: ConsoleSettings = ConsoleSettings()
     console_users: tuple[ConsoleUserSettings, ...] = ()
-    cluster: ClusterSettings = field(default_factory=ClusterSettings)
-    dlq: DlqSettings = DlqSettings()
+    cluster: ClusterConfig = field(default_factory=ClusterConfig)
+    dlq: DlqConfig = field(default_factory=DlqConfig)
     events: EventsSettings = EventsSettings()
     exchanges: tuple[ExchangeSettings, ...] = ()
     queues: tuple[QueueSettings, ...] = ()
@@ -561,8 +482,8 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
         text = f"{limit_s} is more than {longest:g}, which [bus] consumer_timeout_s = {timeout_s} leaves a task"
         yield ("tasks.time_limit_s", "bus.consumer_timeout_s"), text
     retention_s = settings.dlq.retention_s
-    for reason, policy in settings.dlq.by_reason().items():
-        if policy.retention_s > retention_s:
+    for reason in get_args(Reason):
+        if (policy := settings.dlq.policy(reason)).retention_s > retention_s:
             text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}; the stream drops them earlier"
             yield (f"dlq.{reason}.retention_s", "dlq.retention_s"), text
     if settings.cluster.network:

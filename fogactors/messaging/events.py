@@ -23,7 +23,7 @@ from typing import Any, Final, TypedDict, TypeVar
 import anyio
 from msgspec import Raw
 
-from fogactors.bus.base import MAX_BODY, Message
+from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, Message
 from fogactors.calls import BAD_VALUE, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
@@ -109,8 +109,8 @@ class EventBusOptions:
     exchange: str = EVENTS
     store: str | None = None
     dedup_window_s: float = 900.0
-    publish_timeout_s: float = 10.0
-    connect_timeout_s: float = 10.0
+    publish_timeout_s: float = PUBLISH_TIMEOUT_S
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
     max_body: int = MAX_BODY
     max_length: int = EVENTS_MAX_LENGTH
     look_s: float = 5.0

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar, cast, overload
 import anyio
 from msgspec import Raw
 
-from fogactors.bus.base import Delivery, Message
+from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.core import ChildSpec, Exit
 from fogactors.core.timers import TIMED_OUT, Waiter
@@ -97,7 +97,7 @@ class RPCClient(Connected):
     _: KW_ONLY
     name: str = "rpc-client"
     exchange: str = RPC
-    connect_timeout_s: float = 10.0
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
 
     def __repr__(self) -> str:
         return f"<RPCClient {self.name}>"

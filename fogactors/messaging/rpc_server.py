@@ -31,7 +31,7 @@ import anyio
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.bus.base import Bus, Delivery, Message
+from fogactors.bus.base import CONNECT_TIMEOUT_S, Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason, release_locals
 from fogactors.core import ChildSpec
@@ -113,7 +113,7 @@ class RPCServerOptions:
     drain_s: float = 10.0
     name: str = ""
     exchange: str = RPC
-    connect_timeout_s: float = 10.0
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
 
 
 @dataclass(eq=False, repr=False)

@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 
 import anyio
 
-from fogactors.bus.base import MAX_BODY, Bus, Message
+from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.bus.link import link_spec
@@ -127,7 +127,7 @@ class Session:
             yield cls(name, bus, actors, max_body, user)
 
     async def publish(
-        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = 10.0
+        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
         """Publish a message of the application, as `Bus.publish`. Raises `MessageTooLarge` above `max_body`."""
         size = len(message.body)

@@ -30,7 +30,7 @@ from typing import Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack
 import anyio
 from msgspec import Raw
 
-from fogactors.bus.base import MAX_BODY
+from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
@@ -57,7 +57,7 @@ from fogactors.tasks.context import ProgressReporter, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
-from fogactors.tasks.times import UNKNOWN_FOR_S, longest_s
+from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES, Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY
 from fogactors.wire.work import priority_of, work_topology
@@ -67,8 +67,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 TASK_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=1024.0, jitter=False)
 """A task is retried after 1, 4, 16, 64, 256 and then every 1,024 s. Its submitter says how often."""
-HANDLER_S: Final = 1500.0
-"""The time limit of an attempt when neither handler nor submitter states one."""
 UNDO_S: Final = 10.0
 """How long a failed start may take to stop again, beyond its drain."""
 LEVELS_SINCE: Final = (4, 3)
@@ -154,8 +152,8 @@ class TaskQueueOptions:
     source: str = ""
     result_ttl_s: float = RESULT_TTL_S
     idempotency_ttl_s: float = IDEMPOTENCY_TTL_S
-    publish_timeout_s: float = 10.0
-    connect_timeout_s: float = 10.0
+    publish_timeout_s: float = PUBLISH_TIMEOUT_S
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
     max_body: int = MAX_BODY
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S
     unknown_for_s: float | None = None
@@ -380,7 +378,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         """
         self._handlers.register(task_type, handler, **options)
 
-    async def start(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = 20.0) -> None:
+    async def start(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
         """Begin to work; return when the worker runs.
 
         Args:
@@ -415,7 +413,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             adaptive_prefetch=False,
             drain_s=drain_s,
             unknown_for_s=self.unknown_for_s or 0.0,
-            time_limit_s=min(HANDLER_S, longest_s(self.consumer_timeout_s)),
+            time_limit_s=min(TIME_LIMIT_S, longest_s(self.consumer_timeout_s)),
             result_ttl_s=self.result_ttl_s,
             publish_timeout_s=self.publish_timeout_s,
             max_body_bytes=self.max_body,
@@ -452,7 +450,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             with suppress(NoSuchChild):  # another call was quicker
                 await self._session.stop(id_, drain_s=self._drain_s)
 
-    async def run(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = 20.0) -> None:
+    async def run(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
         """Work until SIGTERM or Ctrl-C, then let running tasks finish within `drain_s`, and return.
 
         For signals see `EventBus.run_forever`. Arguments and errors are those of `start`.

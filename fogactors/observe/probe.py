@@ -16,6 +16,7 @@ from typing import Final
 
 from fogactors.errors import ConfigError
 from fogactors.observe.http import Handler, HttpServer
+from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.health import Health
 
 TURN_S: Final = 0.5
@@ -71,7 +72,7 @@ class ProbeServer(HttpServer):
 
 
 @contextmanager
-def probing(host: str, port: int, *, dead_s: float = 60.0) -> Generator[Health]:
+def probing(host: str, port: int, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> Generator[Health]:
     """Answer probes while the body runs, or none with port 0.
 
     Raises:

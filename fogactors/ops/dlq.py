@@ -24,7 +24,7 @@ import msgspec
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 from msgspec.structs import replace
 
-from fogactors.bus.base import Bus, Consumer, Delivery, Message
+from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
 from fogactors.calls import brief
 from fogactors.core import Backoff
 from fogactors.errors import (
@@ -379,7 +379,7 @@ class Operator:
         bus: Bus,
         store: Store,
         *,
-        publish_timeout_s: float = 10.0,
+        publish_timeout_s: float = PUBLISH_TIMEOUT_S,
         full_wait_s: float = FULL_WAIT_S,
         stop: anyio.Event | None = None,
         tell: Callable[[str], None] = lambda _: None,

@@ -8,7 +8,7 @@ from typing import Final
 
 from fogactors.core import SupervisorSpec
 from fogactors.roles import heartbeat, tier_executor
-from fogactors.roles.base import HeartbeatConfig, RoleContext
+from fogactors.roles.base import RoleContext
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.health import Health
 from fogactors.roles.metrics import reporter
@@ -16,7 +16,7 @@ from fogactors.roles.metrics import sink as metrics_sink
 from fogactors.roles.metrics.reports import ALL_ROLES
 from fogactors.roles.sentinel import tree as node_sentinel
 
-__all__ = ["CONSOLE", "ROLES", "ROOT", "UP", "WORK", "Health", "HeartbeatConfig", "Role", "RoleContext", "up_tree"]
+__all__ = ["CONSOLE", "ROLES", "ROOT", "UP", "WORK", "Health", "Role", "RoleContext", "up_tree"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,9 @@ from fogactors.bus.link import LinkState, link_spec
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
 from fogactors.messages import Command, Control
+from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.health import Health
-from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store.types import Store
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.deadletter import DlqConfig
@@ -35,16 +36,6 @@ broker might have been back for longer than it was down."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatConfig:
-    """The keys of `[heartbeat]`, in seconds."""
-
-    interval_s: float = 30.0
-    ttl_s: float = 90.0
-    loop_blocked_s: float = 30.0
-    loop_dead_s: float = 60.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RoleContext:
     """The configuration and services of a role. The program makes it once.
 
@@ -61,7 +52,7 @@ class RoleContext:
             none is up. Called from the heartbeat's thread.
         executors: The paths of the executors in this process.
         process: The name of this process in its heartbeats, so that several on one node do not overwrite each other's.
-        cluster: The configuration of node-sentinel; None: this host is no node of the cluster.
+        cluster: The configuration of node-sentinel.
         definitions: Returns what RabbitMQ is to import (its definitions.json), without queues or with them.
     """
 
@@ -73,7 +64,7 @@ class RoleContext:
     make_bus: Callable[[str], Bus]
     make_pool: Callable[[int], ProcessPool]
     executor: Callable[[str], ExecutorConfig]
-    heartbeat: HeartbeatConfig = HeartbeatConfig()
+    heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
     dlq: DlqConfig = field(default_factory=DlqConfig)
     history: HistoryConfig | None = None
     metrics: MetricsConfig | None = None
@@ -90,7 +81,7 @@ class RoleContext:
     broker_node: Callable[[], str] = lambda: ""
     executors: tuple[str, ...] = ()
     process: str = "heartbeat"
-    cluster: ClusterConfig | None = None
+    cluster: ClusterConfig = field(default_factory=ClusterConfig)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None
 
 

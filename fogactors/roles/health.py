@@ -14,6 +14,7 @@ import anyio
 
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
+from fogactors.role_config import HeartbeatConfig
 from fogactors.store.types import Store
 
 Check = Callable[[], str | None]
@@ -48,7 +49,7 @@ class Health:
     would have a healthy container killed.
     """
 
-    def __init__(self, *, dead_s: float = 60.0) -> None:
+    def __init__(self, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> None:
         self.dead_s = dead_s
         self.program = "starting"
         """The state of the program as a whole; `ok`: everything is up."""

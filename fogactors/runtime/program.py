@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final
 
 import anyio
 
 from fogactors.bus import Bus, QueueDepth
 from fogactors.config.check import overlong
-from fogactors.config.cluster import broker_definitions, cluster_config
+from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import memory_limit_mb, task_memory_mb
 from fogactors.config.settings import Settings
 from fogactors.core import (
@@ -28,18 +28,16 @@ from fogactors.core import (
 )
 from fogactors.errors import ActorError, ConfigError
 from fogactors.journal import Journal
-from fogactors.messages import Reason
-from fogactors.roles import CONSOLE, ROLES, ROOT, Health, HeartbeatConfig, RoleContext, up_tree
+from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, up_tree
 from fogactors.roles.base import with_link
 from fogactors.roles.health import OK, store_watch
-from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.roles.tier_executor import EXECUTOR
 from fogactors.roles.tier_executor import tree as executor_tree
 from fogactors.runtime.connect import Embedded, Services, part_for, role_body
 from fogactors.store import Store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
@@ -47,7 +45,7 @@ from fogactors.tasks.routes import ServiceRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
-from fogactors.tasks.tiers import Tier, Tiers
+from fogactors.tasks.tiers import Tiers
 from fogactors.wire import Topology
 
 START_S: Final = 30.0
@@ -238,7 +236,7 @@ def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
 
 
 def tiers_of(settings: Settings) -> Tiers:
-    return Tiers(tuple(Tier(each.name, each.cpu, each.memory_mb, each.slots) for each in settings.tiers))
+    return Tiers(settings.tiers)
 
 
 def role_context(
@@ -263,9 +261,8 @@ def role_context(
     def serve(reports: Reports) -> MetricsServer:
         from fogactors.observe.metrics import serve_metrics  # only one role has a use for Prometheus' library
 
-        return serve_metrics(metrics.host, metrics.port, reports)
+        return serve_metrics(settings.metrics.host, settings.metrics.port, reports)
 
-    beat, metrics = settings.heartbeat, settings.metrics
     return RoleContext(
         node=settings.node.name,
         service=service.service if service else "",
@@ -276,24 +273,19 @@ def role_context(
         make_bus=make_bus,
         make_pool=make_pool,
         executor=executor_configs(settings, store, service),
-        heartbeat=HeartbeatConfig(
-            interval_s=beat.interval_s,
-            ttl_s=beat.ttl_s,
-            loop_blocked_s=beat.loop_blocked_s,
-            loop_dead_s=beat.loop_dead_s,
-        ),
-        dlq=_dlq_config(settings),
+        heartbeat=settings.heartbeat,
+        dlq=settings.dlq,
         history=settings.history,
-        metrics=MetricsConfig(host=metrics.host, port=metrics.port, interval_s=metrics.interval_s),
+        metrics=settings.metrics,
         serve_metrics=serve,
         intensity=Intensity(supervision.intensity, supervision.period_s),
         backoff=Backoff(first_s=supervision.backoff_first_s, max_s=supervision.backoff_max_s),
         reconnect=Backoff(first_s=min(0.05, settings.bus.reconnect_max_s), max_s=settings.bus.reconnect_max_s),
         mailbox=supervision.mailbox,
         memory=MemoryBudget(memory_mb),
-        health=health or Health(dead_s=beat.loop_dead_s),
+        health=health or Health(dead_s=settings.heartbeat.loop_dead_s),
         request_stop=request_stop,
-        cluster=cluster_config(settings),
+        cluster=settings.cluster,
         definitions=lambda queues: broker_definitions(settings, queues=queues),
     )
 
@@ -302,44 +294,19 @@ def executor_configs(
     settings: Settings, store: Store, service: ServiceRoutes | None = None
 ) -> Callable[[str], ExecutorConfig]:
     """Return a function that makes the configuration of a tier's executor, for the tasks of a service or of none."""
-    executor, tasks = settings.executor, settings.tasks
+    # A setting and the field that receives it have the same name. `feed` is converted below.
+    names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
+    tables = (settings.bus, settings.store, settings.tasks, settings.executor)
+    values = {key: value for table in tables for key, value in asdict(table).items() if key in names}
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
-
-    def make(tier: str) -> ExecutorConfig:
-        return ExecutorConfig(
-            node=settings.node.name,
-            tier=tier,
-            look_ahead=executor.look_ahead,
-            guarantee_every=executor.guarantee_every,
-            help_after_s=executor.help_after_s,
-            help_grace_s=executor.help_grace_s,
-            drain_s=executor.drain_s,
-            watchdog_s=executor.watchdog_s,
-            time_limit_s=tasks.time_limit_s,
-            memory_mb=memory_mb or math.inf,
-            unknown_for_s=tasks.unknown_for_s,
-            limit_lease_s=tasks.limit_lease_s,
-            step_ttl_s=settings.store.step_ttl_s,
-            consumer_timeout_s=settings.bus.consumer_timeout_s,
-            result_ttl_s=settings.store.result_ttl_s,
-            result_inline_bytes=settings.store.result_inline_bytes,
-            publish_timeout_s=settings.bus.publish_timeout_s,
-            max_body_bytes=settings.bus.max_body_bytes,
-            now=store.clock.now,
-            routes=service,
-            topology=service and service.topology,
-            feed=service is None and executor.feed == "each",
-            history=settings.history.keep_s > 0,
-        )
-
-    return make
-
-
-def _dlq_config(settings: Settings) -> DlqConfig:
-    policies: dict[Reason, DlqPolicy] = {
-        reason: DlqPolicy(
-            replay_after_s=policy.replay_after_s, max_replays=policy.max_replays, retention_s=policy.retention_s
-        )
-        for reason, policy in settings.dlq.by_reason().items()
-    }
-    return DlqConfig(retention_s=settings.dlq.retention_s, policies=policies)
+    return lambda tier: ExecutorConfig(
+        node=settings.node.name,
+        tier=tier,
+        memory_mb=memory_mb or math.inf,
+        now=store.clock.now,
+        routes=service,
+        topology=service and service.topology,
+        feed=service is None and settings.executor.feed == "each",
+        history=settings.history.keep_s > 0,
+        **values,
+    )

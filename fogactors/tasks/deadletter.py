@@ -7,8 +7,7 @@ to the delay queues, which forward it through the default exchange, so that no f
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Annotated, Any, Final
 
@@ -19,12 +18,13 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.calls import brief, error_info
 from fogactors.errors import FogError, MessageTooLarge, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
-from fogactors.ranges import Delay
+from fogactors.ranges import YEAR_S, Delay
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.retry import step_for
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.topology import (
     DLQ,
+    DLQ_RETENTION_S,
     DLQ_STREAM,
     RETRY_STEPS_S,
     TASK_DELIVERY_LIMIT,
@@ -48,7 +48,6 @@ OVERDUE: Final = "its time was over before a worker took it"
 
 _END: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lost": "worker_lost"}
 
-RETENTION_S: Final = 7 * 24 * 3600.0
 
 _TASK: Final = "task"
 _TASK_QUEUES: Final = "tasks."
@@ -245,13 +244,22 @@ _KEEP: Final = DlqPolicy()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DlqConfig:
-    """The configuration of dead letters: how long the stream keeps them, in seconds, and the policy of each reason."""
+    """The keys of `[dlq]`: the stream's retention in whole seconds, and a policy for each reason."""
 
-    retention_s: float = RETENTION_S
-    policies: Mapping[Reason, DlqPolicy] = field(default_factory=dict["Reason", DlqPolicy])
+    retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = DLQ_RETENTION_S
+    failed: DlqPolicy = _KEEP
+    time_limit: DlqPolicy = _KEEP
+    memory_limit: DlqPolicy = _KEEP
+    expired: DlqPolicy = _KEEP
+    worker_lost: DlqPolicy = _KEEP
+    unknown_task: DlqPolicy = _KEEP
+    bad_arguments: DlqPolicy = _KEEP
+    malformed: DlqPolicy = _KEEP
+    rejected: DlqPolicy = _KEEP
+    unrecorded: DlqPolicy = _KEEP
 
     def policy(self, reason: Reason) -> DlqPolicy:
-        return self.policies.get(reason, _KEEP)
+        return getattr(self, reason)
 
 
 @dataclass(frozen=True, slots=True)

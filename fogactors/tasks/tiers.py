@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
@@ -53,6 +53,13 @@ class Tier:
     def share(self) -> Amount:
         """The amount for a task that states no needs."""
         return Amount(self.cpu / self.slots, self.memory_mb / self.slots)
+
+
+DEFAULT_TIERS: Final = (
+    Tier(name="light", cpu=0.5, memory_mb=512, slots=4),
+    Tier(name="medium", cpu=0.75, memory_mb=768, slots=2),
+    Tier(name="heavy", cpu=1.0, memory_mb=1024, slots=2),
+)
 
 
 class Tiers:

@@ -14,6 +14,12 @@ SETTLE_MARGIN_S: Final = 60.0
 RabbitMQ 4.0 checks the timeout once a minute.
 """
 
+TIME_LIMIT_S: Final = 1500.0
+"""The default time limit of one attempt."""
+
+DRAIN_S: Final = 20.0
+"""How long running tasks may continue by default after their worker is asked to stop."""
+
 UNKNOWN_FOR_S: Final = 3600.0
 """How long a task waits by default for an executor that knows its name: longer than a rolling deploy takes."""
 

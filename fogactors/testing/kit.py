@@ -35,8 +35,9 @@ from fogactors.bus.embedded.registry import register_broker
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.errors import ActorDead
 from fogactors.messages import TaskResult
-from fogactors.roles import ROLES, HeartbeatConfig, RoleContext, up_tree
-from fogactors.roles.metrics.reports import MetricsConfig, MetricsServer, Reports
+from fogactors.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.roles import ROLES, RoleContext, up_tree
+from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Keyspace, MemoryStore, Store
 from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import Definition
@@ -46,12 +47,13 @@ from fogactors.tasks.event_log import Log
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
+from fogactors.tasks.process import START_TIMEOUT_S
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.tasks.task import Registry, TaskDef, default_registry
-from fogactors.tasks.tiers import Tier, Tiers
+from fogactors.tasks.tiers import DEFAULT_TIERS, Tier, Tiers
 from fogactors.testing.clock import SkewedClock
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
@@ -64,11 +66,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 NODE: Final = "node"
-TIERS: Final = (
-    Tier("light", cpu=0.5, memory_mb=512, slots=4),
-    Tier("medium", cpu=0.75, memory_mb=768, slots=2),
-    Tier("heavy", cpu=1.0, memory_mb=1024, slots=2),
-)
+TIERS: Final = DEFAULT_TIERS
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +214,7 @@ async def fog(
     dlq: DlqConfig = DlqConfig(),  # noqa: B008
     metrics: MetricsConfig | None = None,
     intensity: Intensity = Intensity(max_restarts=20),  # noqa: B008
-    process_start_s: float = 20.0,
+    process_start_s: float = START_TIMEOUT_S,
     max_body: int = 4 * 1024 * 1024,
     skip_delays: bool = True,
     seed: int = 0,

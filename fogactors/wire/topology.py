@@ -65,6 +65,7 @@ EVENTS_PREFIX: Final = "events."
 """The prefix of event queues: `events.<group>.<pattern>`."""
 LIVE_PREFIX: Final = "live.events."
 """The prefix of the event queue of a subscriber without a group, which ends with its connection."""
+DLQ_RETENTION_S: Final = 7 * 24 * 3600
 EVENTS_MAX_LENGTH: Final = 100_000
 """Events per group queue by default. A full one drops its oldest: a slow group must not block the publishers."""
 
@@ -293,7 +294,7 @@ def delayed_s(queue: str) -> int:
 def fog_topology(
     tiers: tuple[str, ...] = ("light", "medium", "heavy"),
     *,
-    retention_s: int = 7 * 24 * 3600,
+    retention_s: int = DLQ_RETENTION_S,
     events_max_length: int = EVENTS_MAX_LENGTH,
     tasks_max_length: int = WORK_MAX_LENGTH,
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S,

@@ -8,7 +8,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from fogactors.config.settings import BusSettings, ClusterSettings, Settings, StoreSettings
+from fogactors.cluster.config import ClusterConfig
+from fogactors.config.settings import BusSettings, Settings, StoreSettings
 from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
 from fogactors.roles.heartbeat import HeartbeatLost
@@ -40,10 +41,10 @@ def takes(_command: bytes) -> bytes:
     return b""
 
 
-def settings(redis: Answering, setup_wait_s: float = 0.0, cluster: ClusterSettings | None = None) -> Settings:
+def settings(redis: Answering, setup_wait_s: float = 0.0, cluster: ClusterConfig | None = None) -> Settings:
     bus = BusSettings(url="amqp://nobody:x@127.0.0.1:1/%2Ffog", boot_wait_s=0.0, setup_wait_s=setup_wait_s)
     store = StoreSettings(url=f"redis://worker1:old@127.0.0.1:{redis.port}/0")
-    return Settings(bus=bus, store=store, cluster=cluster or ClusterSettings())
+    return Settings(bus=bus, store=store, cluster=cluster or ClusterConfig())
 
 
 @pytest.fixture
@@ -66,7 +67,7 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
     tool = tmp_path / "tool"
     tool.write_text(_TOOL.format(node=NODE))
     tool.chmod(0o755)
-    cluster = ClusterSettings(
+    cluster = ClusterConfig(
         nodes=(NODE,), node=NODE, data_dir=str(tmp_path / "data"), command=(str(tool),), lease_s=0.3, stop_s=5.0
     )
     events = Events()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Network
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.cluster.data import DataDir
 from fogactors.cluster.server import environment, place_cookie, place_names
-from fogactors.errors import ConfigError, SpecError
+from fogactors.errors import ConfigError
 
 NODE = "rabbit@a"
 
@@ -105,7 +104,9 @@ def test_without_the_joining_mark_no_data_is_removed(tmp_path):
 
 def test_only_the_owner_can_read_the_cookie(tmp_path):
     (tmp_path / "secret").write_text("monster\n")
-    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=tmp_path / "data", cookie_file=tmp_path / "secret")
+    config = ClusterConfig(
+        node=NODE, nodes=(NODE,), data_dir=str(tmp_path / "data"), cookie_file=str(tmp_path / "secret")
+    )
 
     place_cookie(config)
     place_cookie(config)  # a second start finds one that it may not write to
@@ -117,7 +118,7 @@ def test_only_the_owner_can_read_the_cookie(tmp_path):
 
 
 def test_erlang_listens_only_on_the_network_of_the_nodes(tmp_path):
-    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=tmp_path, network=IPv4Network("127.0.0.0/8"))
+    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path), network="127.0.0.0/8")
 
     place_names(config)
 
@@ -129,13 +130,13 @@ def test_erlang_listens_only_on_the_network_of_the_nodes(tmp_path):
 
 
 def test_a_host_without_an_address_on_the_nodes_network_is_refused(tmp_path):
-    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=tmp_path, network=IPv4Network("240.0.0.0/24"))
+    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path), network="240.0.0.0/24")
     with pytest.raises(ConfigError, match=r"this host has no address in 240\.0\.0\.0/24"):
         environment(config, {})
 
 
 def test_passwords_of_the_sentinel_do_not_reach_the_server(tmp_path):
-    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=tmp_path)
+    config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path))
 
     found = environment(config, {"FOGACTORS_USERS__ADMIN__PASSWORD": "x", "PATH": "/bin"})
 
@@ -145,8 +146,3 @@ def test_passwords_of_the_sentinel_do_not_reach_the_server(tmp_path):
 
 def test_a_short_node_name_is_completed():
     assert [node_name(name) for name in ("rabbitmq1", "fog1@localhost")] == ["rabbit@rabbitmq1", "fog1@localhost"]
-
-
-def test_a_node_outside_the_cluster_is_refused(tmp_path):
-    with pytest.raises(SpecError, match="this node is rabbit@x, which is none of"):
-        ClusterConfig(node="rabbit@x", nodes=(NODE,), data_dir=tmp_path)

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from fogactors.config.load import env_name, masked
-from fogactors.config.settings import DEFAULT_TIERS, Settings, load
+from fogactors.config.settings import Settings, load
 from fogactors.errors import ConfigError
+from fogactors.tasks.tiers import DEFAULT_TIERS
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"
 UNCOMMENTED = re.sub(r"(?m)^#(?=\S)", "", SAMPLE.read_text())

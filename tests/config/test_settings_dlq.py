@@ -5,7 +5,7 @@ from typing import get_args
 
 import pytest
 
-from fogactors.config.settings import DlqSettings, Settings, load
+from fogactors.config.settings import Settings, load
 from fogactors.config.topology import topology_of
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
@@ -27,14 +27,14 @@ def read(folder, text, env=None):
 
 
 def test_every_reason_has_a_table():
-    tables = [each.name for each in fields(DlqSettings) if is_dataclass(getattr(DlqSettings(), each.name))]
-    assert tables == list(get_args(Reason)) == list(DlqSettings().by_reason())
+    tables = [each.name for each in fields(DlqConfig) if is_dataclass(getattr(DlqConfig(), each.name))]
+    assert tables == list(get_args(Reason))
 
 
 def test_a_table_within_a_table_is_read_and_keeps_its_other_defaults(folder):
     text = "[dlq]\nretention_s = 86_400\n[dlq.failed]\nreplay_after_s = 60\n[dlq.expired]\nretention_s = 3600\n"
     settings = read(folder, text, {"FOGACTORS_DLQ__FAILED__MAX_REPLAYS": "3"})
-    assert settings.dlq == DlqSettings(
+    assert settings.dlq == DlqConfig(
         retention_s=86_400,
         failed=DlqPolicy(replay_after_s=60.0, max_replays=3),
         expired=DlqPolicy(retention_s=3600.0),
@@ -77,7 +77,7 @@ def test_an_unknown_reason_in_the_environment():
 
 @pytest.mark.asyncio
 async def test_the_reaper_and_the_stream_go_by_it():
-    settings = Settings(dlq=DlqSettings(retention_s=60, failed=DlqPolicy(replay_after_s=1.0, max_replays=2)))
+    settings = Settings(dlq=DlqConfig(retention_s=60, failed=DlqPolicy(replay_after_s=1.0, max_replays=2)))
     assert topology_of(settings).queue(DLQ_STREAM).policy.max_age_s == 60
     async with Embedded.open(settings) as services:
         config = role_context(settings, services).dlq

@@ -247,8 +247,8 @@ def test_the_settings_of_each_service_are_taken(name, tls, tmp_path, monkeypatch
     if name in ROLE_OF:
         assert settings.shutdown.budget_s < float(SERVICES[name]["stop_grace_period"].removesuffix("s"))
     if name in BROKERS:
-        assert f"rabbit@{settings.cluster.node}" == f"rabbit@{name}"
-        assert settings.cluster.nodes == tuple(BROKERS)
+        assert settings.cluster.node == f"rabbit@{name}"
+        assert settings.cluster.nodes == tuple(f"rabbit@{each}" for each in BROKERS)
         assert settings.cluster.cookie_file == str(tmp_path / "erlang_cookie")
         grace_s = float(SERVICES[name]["stop_grace_period"].removesuffix("s"))
         assert settings.cluster.stop_budget_s <= grace_s

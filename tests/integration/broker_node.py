@@ -128,7 +128,11 @@ class Node:
         names = tuple(each.name for each in self._cluster.nodes)
         cookie = self._cluster.folder / "cookie"
         config = ClusterConfig(
-            node=self.name, nodes=names, data_dir=self.data, cookie_file=cookie, epmd_port=self._cluster.epmd_port
+            node=self.name,
+            nodes=names,
+            data_dir=str(self.data),
+            cookie_file=str(cookie),
+            epmd_port=self._cluster.epmd_port,
         )
         command = (*self.place.enter, str(self._cluster.folder / "enter"))
         return Ctl(self.name, command, environment(config, self.environment()))

@@ -10,7 +10,7 @@ from msgspec import Raw
 
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
-from fogactors.roles import HeartbeatConfig
+from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.heartbeat import ClockSkewed, HeartbeatLost, LoopBlocked
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually

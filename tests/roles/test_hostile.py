@@ -18,7 +18,7 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
 from fogactors.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
-from fogactors.roles.metrics.reports import MetricsConfig
+from fogactors.role_config import MetricsConfig
 from fogactors.store import MemoryStore, Store
 from fogactors.store.client import RedisStore
 from fogactors.tasks.commands import CommandClient

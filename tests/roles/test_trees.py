@@ -8,9 +8,9 @@ from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.bus.link import link_spec
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff
 from fogactors.errors import BusUnavailable, NoTierFits, StartFailed
+from fogactors.role_config import MetricsConfig
 from fogactors.roles import ROLES, up_tree
 from fogactors.roles.base import DRAIN_MARGIN_S
-from fogactors.roles.metrics.reports import MetricsConfig
 from fogactors.testing import EventRecorder
 from tests.tasks.harness import fog
 

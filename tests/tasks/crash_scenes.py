@@ -31,10 +31,8 @@ DEADLINE_S = 800.0
 Act = Callable[[World, list[str]], Awaitable[None]]
 
 DLQ = DlqConfig(
-    policies={
-        "time_limit": DlqPolicy(replay_after_s=5, max_replays=1),
-        "bad_arguments": DlqPolicy(retention_s=1),
-    }
+    time_limit=DlqPolicy(replay_after_s=5, max_replays=1),
+    bad_arguments=DlqPolicy(retention_s=1),
 )
 
 

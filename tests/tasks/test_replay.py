@@ -129,7 +129,7 @@ def test_a_policy_purges_old_letters():
 
 
 def test_a_reason_without_a_policy_is_neither_replayed_nor_purged():
-    config = DlqConfig(policies={"failed": DlqPolicy(replay_after_s=1)})
+    config = DlqConfig(failed=DlqPolicy(replay_after_s=1))
     assert [reason for reason in get_args(Reason) if config.policy(reason).replays(letter(generation=0))] == ["failed"]
 
 

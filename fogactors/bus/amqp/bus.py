@@ -27,6 +27,7 @@ from fogactors.bus.amqp.login import connect, connect_any
 from fogactors.bus.amqp.publisher import Publish, Publisher, Sender
 from fogactors.bus.base import (
     MAX_BODY,
+    PUBLISH_TIMEOUT_S,
     BusStats,
     Consumer,
     DeliveryHandler,
@@ -191,7 +192,7 @@ class AmqpBus:
     # -- publishing
 
     async def publish(
-        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = 10.0
+        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
         if len(message.body) > self._max_body:
             text = (

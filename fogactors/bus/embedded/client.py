@@ -11,6 +11,7 @@ import anyio.lowlevel
 
 from fogactors.bus.base import (
     MAX_BODY,
+    PUBLISH_TIMEOUT_S,
     BusStats,
     Consumer,
     DeliveryHandler,
@@ -96,7 +97,7 @@ class MemoryBus:
             self._broker.disconnect(self._connection, "closed by this client", by_client=True)
 
     async def publish(
-        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = 10.0
+        self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
         size = len(message.body)
         if size > self._max_body:

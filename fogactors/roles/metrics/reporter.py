@@ -18,9 +18,10 @@ from fogactors.bus.base import Bus, Message
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.errors import BusError, QueueMissing
 from fogactors.messages import NodeMetrics, TierLoad
+from fogactors.role_config import MetricsConfig
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
-from fogactors.roles.metrics.reports import ALL_ROLES, REPORTING, MetricsConfig
+from fogactors.roles.metrics.reports import ALL_ROLES, REPORTING
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.clock import Clock
 from fogactors.tasks.executor.run_queue import Load

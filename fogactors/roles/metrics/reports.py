@@ -31,20 +31,6 @@ _ROLES: Final = frozenset((*REPORTING, ALL_ROLES))
 Taken = Literal["taken", "stale", "refused"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MetricsConfig:
-    """The keys of `[metrics]`. `interval_s`: between two reports of a process; 0: it makes none."""
-
-    host: str = "127.0.0.1"
-    port: int = 0
-    interval_s: float = 10.0
-
-    @property
-    def silent_s(self) -> float:
-        """Seconds without a report after which a process is gone: two reports may be late or lost."""
-        return 3 * (self.interval_s or MetricsConfig().interval_s)
-
-
 class MetricsServer(Protocol):
     """The server of `/metrics`, which is in `observe`, where Prometheus' library may be used."""
 

@@ -8,6 +8,7 @@ has no replica there. They are declared again each time that the cluster becomes
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Final
 
 from fogactors.cluster.data import DataError, private_file
@@ -75,7 +76,7 @@ class ClusterSetup(SentinelActor):
     async def _import(self, *, queues: bool) -> None:
         """Import the definitions from a file that only the server's account can read. It contains password hashes, so
         it is removed afterwards."""
-        file = self._state.config.data_dir / DEFINITIONS
+        file = Path(self._state.config.data_dir) / DEFINITIONS
         try:
             private_file(file, json.dumps(self._state.definitions(queues)))
             await self._state.ctl.import_definitions(file)

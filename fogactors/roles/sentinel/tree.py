@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from fogactors.cluster.ctl import Ctl
@@ -52,14 +53,14 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
     `ConfigError` if the settings name no cluster with this node.
     """
     config, definitions = context.cluster, context.definitions
-    if config is None or definitions is None:
+    if config.node not in config.nodes or definitions is None:
         raise ConfigError("[cluster] nodes must name this node, or node-sentinel has none to look after")
     environ = environment(config, inherited)
     return SentinelState(
         config=config,
         ctl=Ctl(config.node, config.command, environ, context.timings),
         server=ServerProcess(config, environ),
-        data=DataDir(config.data_dir, config.node),
+        data=DataDir(Path(config.data_dir), config.node),
         store=context.store,
         definitions=definitions,
         now=context.now,

@@ -15,7 +15,7 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus import MemoryBus
-from fogactors.bus.base import Bus, Message
+from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.calls import from_json
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
@@ -90,7 +90,7 @@ class Submitter:
         store: Store,
         tiers: Tiers,
         *,
-        publish_timeout_s: float = 10.0,
+        publish_timeout_s: float = PUBLISH_TIMEOUT_S,
         max_time_limit_s: float = longest_s(),
         idempotency_ttl_s: float = IDEMPOTENCY_TTL_S,
         result_ttl_s: float = RESULT_TTL_S,

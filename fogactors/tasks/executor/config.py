@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 
-from fogactors.bus.base import MAX_BODY
+from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.store.steps import STEP_TTL_S
 from fogactors.store.types import RESULT_TTL_S
 from fogactors.tasks.routes import Routes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import SETTLE_MARGIN_S, UNKNOWN_FOR_S, utc_now
+from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, utc_now
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, Topology
 
@@ -37,11 +37,11 @@ class ExecutorConfig:
     """Idle time before the executor helps smaller tiers."""
     help_grace_s: float = 1.0
     """Time that a task of a smaller tier may wait here before the executor stops helping."""
-    drain_s: float = 20.0
+    drain_s: float = DRAIN_S
     """Time that running tasks get to finish after a stop."""
     watchdog_s: float = 10.0
     """Silence after which the broker is asked whether a queue has messages."""
-    time_limit_s: float = 1500.0
+    time_limit_s: float = TIME_LIMIT_S
     """The time limit of tasks that state none."""
     memory_mb: float = math.inf
     """MiB that the node has for tasks. No task may take more, whatever its tier has."""
@@ -53,7 +53,7 @@ class ExecutorConfig:
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
     """The largest result that is stored."""
-    publish_timeout_s: float = 10.0
+    publish_timeout_s: float = PUBLISH_TIMEOUT_S
     max_body_bytes: int = MAX_BODY
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S
     """Time that the broker lets a consumer hold an unsettled message."""

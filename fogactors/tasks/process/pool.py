@@ -22,6 +22,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import log_style
+from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
 from fogactors.tasks.process.frames import (
     HEADER,
     Command,
@@ -141,7 +142,12 @@ class ProcessPool:
     """
 
     def __init__(
-        self, size: int, *, recycle_after: int = 200, start_s: float = 20.0, env: Mapping[str, str] | None = None
+        self,
+        size: int,
+        *,
+        recycle_after: int = RECYCLE_AFTER,
+        start_s: float = START_TIMEOUT_S,
+        env: Mapping[str, str] | None = None,
     ) -> None:
         self._size = size
         self._recycle_after = recycle_after

@@ -203,7 +203,7 @@ async def test_an_unreadable_record_is_skipped_and_counted(kind):
 
 
 async def test_letters_are_purged_after_the_retention_of_their_reason():
-    config = DlqConfig(policies={"expired": DlqPolicy(retention_s=60)})
+    config = DlqConfig(expired=DlqPolicy(retention_s=60))
     async with reaper(skip_delays=False, dlq=config, timings=timings(index_sweep_s=0.02)) as system:
         now = system.now()
         await park(

@@ -211,7 +211,7 @@ async def test_a_lost_connection_only_restarts_the_reaper():
 
 
 def policy(**policies):
-    return {"dlq": DlqConfig(policies=policies)}
+    return {"dlq": DlqConfig(**policies)}
 
 
 def fates(system):

@@ -15,10 +15,9 @@ from fogactors.bus import MemoryBus, Message
 from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.errors import StartFailed
 from fogactors.messages import PRIORITIES, NodeMetrics
-from fogactors.roles import HeartbeatConfig
+from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.heartbeat import HeartbeatLost
 from fogactors.roles.metrics.reporter import MetricsLost
-from fogactors.roles.metrics.reports import MetricsConfig
 from fogactors.roles.metrics.sink import ReportRejected
 from fogactors.tasks.events import DeadLetterStored, ResultUnrecorded
 from fogactors.tasks.task import Registry, task

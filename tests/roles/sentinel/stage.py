@@ -13,7 +13,8 @@ import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
 from fogactors.bus import MemoryBroker
-from fogactors.config.settings import DEFAULT_USERS, ClusterSettings, Settings, UserSettings
+from fogactors.cluster.config import ClusterConfig
+from fogactors.config.settings import DEFAULT_USERS, Settings, UserSettings
 from fogactors.core import ActorSystem, Backoff
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.runtime.connect import Embedded
@@ -111,7 +112,7 @@ async def stage(
         broker.declare(fog_topology())
         services = Embedded(broker)
         here.store = services.keyspace
-        cluster = ClusterSettings(
+        cluster = ClusterConfig(
             nodes=nodes,
             node=A,
             data_dir=str(folder / "data"),

@@ -12,8 +12,10 @@ from dataclasses import replace
 import pytest
 
 from fogactors.bus import MemoryBroker
-from fogactors.config.settings import DEFAULT_USERS, ClusterSettings, Settings
+from fogactors.cluster.config import ClusterConfig
+from fogactors.config.settings import DEFAULT_USERS, Settings
 from fogactors.core import ActorExited, SupervisorSpec, walk
+from fogactors.errors import ConfigError
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.roles.sentinel.former import NotFormed, blank_lease
 from fogactors.roles.sentinel.state import (
@@ -25,7 +27,7 @@ from fogactors.roles.sentinel.state import (
     SetupDone,
 )
 from fogactors.runtime.connect import Embedded
-from fogactors.runtime.program import role_context
+from fogactors.runtime.program import Program, role_context
 from fogactors.testing.kit import eventually
 from fogactors.wire.access import TAG
 from tests.roles.sentinel.stage import A, B, C, running, stage
@@ -206,9 +208,15 @@ async def test_a_waiting_blank_node_announces_that_it_is_blank(tmp_path):
 
 
 async def test_no_branch_of_the_sentinel_escalates(tmp_path):
-    settings = Settings(cluster=ClusterSettings(nodes=("a",), node="a", data_dir=str(tmp_path)))
+    settings = Settings(cluster=ClusterConfig(nodes=("a",), node="a", data_dir=str(tmp_path)))
     tree = node_sentinel.tree(role_context(settings, Embedded(MemoryBroker())))
 
     assert all(spec.exceeded == "pause" for _, spec in walk(tree) if isinstance(spec, SupervisorSpec))
     assert tree.children[0].id == "server"  # stops last
     assert tree.children[-1].id == "stopper"
+
+
+async def test_node_outside_the_cluster_is_rejected():
+    with pytest.raises(ConfigError, match=r"\[cluster\] nodes"):
+        async with Program.start(Settings(cluster=ClusterConfig(nodes=(A,), node=B)), ("node-sentinel",)):
+            pass

@@ -1,0 +1,29 @@
+"""The `[heartbeat]` and `[metrics]` tables. They are outside `roles`, whose import would double CLI startup time."""
+
+from dataclasses import dataclass
+
+from fogactors.ranges import Delay, Port, Seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatConfig:
+    """The keys of `[heartbeat]`, in seconds."""
+
+    interval_s: Seconds = 30.0
+    ttl_s: Seconds = 90.0
+    loop_blocked_s: Seconds = 30.0
+    loop_dead_s: Seconds = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MetricsConfig:
+    """The keys of `[metrics]`. Each process reports every `interval_s` seconds; 0 disables the reports."""
+
+    host: str = "127.0.0.1"
+    port: Port = 0
+    interval_s: Delay = 10.0
+
+    @property
+    def silent_s(self) -> float:
+        """Seconds without a report after which a process counts as stopped. Allows for two lost reports."""
+        return 3 * (self.interval_s or MetricsConfig().interval_s)
