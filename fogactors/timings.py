@@ -58,6 +58,12 @@ class Timings:
     """Timeout of a `rabbitmqctl` query."""
     cluster_poll_s: float = 3.0
     """Interval between status checks while a cluster member is starting or unresponsive."""
+    peer_poll_s: float = 5.0
+    """Interval at which a node that has not joined the cluster queries its peers."""
+    cluster_wait_s: float = 180.0
+    """How long a node without data waits for the store, the master or its peers before it logs why and retries."""
+    slow_boot_s: float = 30.0
+    """How long a node boots before its peers are asked whether it is still a member."""
     quorum_retry_s: float = 10.0
     """Delay before retrying a failed quorum check, which uses CPU on an already degraded cluster."""
     stop_lease_wait_s: float = 30.0

@@ -14,6 +14,9 @@ from fogactors.bus.base import Bus
 from fogactors.core import Actor, Backoff, ChildSpec, Exit, StopRequested
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
+RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
+"""Faster than other restarts: an attempt on a closed port is cheap, and a long delay would extend the outage."""
+
 OPEN_TIMEOUT_S: Final = 10.0
 CLOSE_TIMEOUT_S: Final = 3.0
 LOOK_S: Final = 1.0

@@ -8,7 +8,10 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from fogactors.ranges import Count, Seconds
+from fogactors.ranges import Seconds
+
+STOP_DRAIN_S: Final = 30.0
+"""How long a stopping node may take to transfer its clients and queue leaders."""
 
 PREFIX: Final = "rabbit"
 """The part of a node's name before its host, by default."""
@@ -45,20 +48,13 @@ class ClusterConfig:
     node: str = ""
     data_dir: str = "/var/lib/rabbitmq/mnesia"
     cookie_file: str = ""
-    server: str = "rabbitmq-server"
     command: tuple[str, ...] = ()
     epmd_port: Annotated[int, Meta(ge=1, le=65_535)] = 4369
     network: str = ""
-    redis_wait_s: Seconds = 120.0
-    master_wait_s: Seconds = 180.0
-    reach_tries: Count = 30
-    reach_every_s: Seconds = 5.0
     boot_s: Seconds = 300.0
-    forgotten_s: Seconds = 30.0
     watch_s: Seconds = 30.0
     lease_s: Seconds = 15.0
     stop_wait_s: Seconds = 150.0
-    stop_drain_s: Seconds = 30.0
     stop_s: Seconds = 60.0
 
     def __post_init__(self) -> None:
@@ -68,7 +64,7 @@ class ClusterConfig:
     @property
     def stop_budget_s(self) -> float:
         """The longest that a graceful stop may take, with a margin of 30 s."""
-        return self.stop_wait_s + self.stop_drain_s + self.stop_s + 30.0
+        return self.stop_wait_s + STOP_DRAIN_S + self.stop_s + 30.0
 
     @property
     def peers(self) -> tuple[str, ...]:

@@ -130,7 +130,7 @@ class ServerProcess:
         self.started_at = time.monotonic()
         self.starts += 1
         self._process = await anyio.open_process(
-            [*self._config.command, self._config.server],
+            [*self._config.command, "rabbitmq-server"],
             stdin=DEVNULL,
             stdout=None,
             stderr=None,

@@ -39,14 +39,16 @@ class Finding:
 def check(settings: Settings) -> list[Finding]:
     """Return all problems, errors first. Imports the task modules."""
     findings = [Finding("error", keys[0], text) for keys, text in conflicts(settings)]
-    for rule in (_shutdown, _heartbeat, _ports, _backoff, _results, _obsolete, unimportable, overlong):
+    for rule in (_shutdown, _heartbeat, _ports, _results, _obsolete, unimportable, overlong):
         findings.extend(rule(settings))
     return sorted(findings, key=lambda finding: finding.level)
 
 
 def _obsolete(settings: Settings) -> Iterator[Finding]:
     for written, key in settings.obsolete.items():
-        yield Finding("warning", written, f"renamed to {RENAMED[key]} ({env_name(RENAMED[key])}); both names work")
+        new = RENAMED.get(key)
+        text = f"renamed to {new} ({env_name(new)}); both names work" if new else "removed and ignored; delete it"
+        yield Finding("warning", written, text)
 
 
 def _shutdown(settings: Settings) -> Iterator[Finding]:
@@ -73,13 +75,6 @@ def _ports(settings: Settings) -> Iterator[Finding]:
     probe, metrics = settings.probe, settings.metrics
     if metrics.port and (metrics.host, metrics.port) == (probe.host, probe.port):
         yield Finding("error", "metrics.port", f"{metrics.port} is [probe] port as well; the sink needs both")
-
-
-def _backoff(settings: Settings) -> Iterator[Finding]:
-    supervision = settings.supervision
-    first_s, max_s = supervision.backoff_first_s, supervision.backoff_max_s
-    if max_s < first_s:
-        yield Finding("error", "supervision.backoff_max_s", f"{max_s} is less than backoff_first_s = {first_s}")
 
 
 def _results(settings: Settings) -> Iterator[Finding]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import logging
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,7 +25,7 @@ from typing import Any, Final, cast, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import inspect
 
-from fogactors.config.obsolete import RENAMED
+from fogactors.config.obsolete import OBSOLETE, REMOVED, RENAMED
 from fogactors.errors import ConfigError
 
 _PREFIX: Final = "FOGACTORS_"
@@ -78,13 +79,20 @@ def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[s
     """Return the arguments for `root`: its tables, `provenance` and `obsolete`. Raises `ConfigError`."""
     reader = _Reader(root, str(path), env)
     tables = reader.tables(root(), {} if path is None else _parse(path))
-    obsolete = {name: key for key in RENAMED for name in _variables(key) if name in env}
+    obsolete = {name: key for key in OBSOLETE for name in _variables(key) if name in env}
     for name in sorted(env.keys() - obsolete):
         known = name in reader.variables or name.removesuffix("_FILE") in reader.variables
         if not known and name.startswith(_PREFIX) and "__" in name and not name.startswith(_IGNORED):
             raise ConfigError(f"{name}: unknown setting{_hint(name, reader.variables)}")
     obsolete |= {key: key for key in reader.obsolete}
+    if ignored := [written for written, key in obsolete.items() if key in REMOVED]:
+        _warn_once(f"fogactors ignores these removed settings; delete them: {', '.join(ignored)}")
     return tables | {"provenance": MappingProxyType(reader.provenance), "obsolete": MappingProxyType(obsolete)}
+
+
+@cache  # A process may load its settings many times.
+def _warn_once(text: str) -> None:
+    logging.getLogger("fogactors.config").warning(text)
 
 
 def _parse(path: Path) -> dict[str, Any]:
@@ -142,7 +150,7 @@ class _Reader:
     def tables(self, default: object, document: Mapping[str, object]) -> dict[str, Any]:
         hints = {key: hint for key, hint in _hints(self.root).items() if is_dataclass(hint) or _row_type(hint)}
         for name, content in document.items():
-            if any(key.startswith(f"{name}.") for key in RENAMED):
+            if any(key.startswith(f"{name}.") for key in OBSOLETE):
                 self._extract_obsolete(name, self._content(name, content), is_current=name in hints)
             elif name not in hints:
                 raise self._unknown("", name, content)
@@ -156,7 +164,7 @@ class _Reader:
 
     def _extract_obsolete(self, name: str, table: dict[str, object], *, is_current: bool) -> None:
         for key in list(table):
-            if (full := f"{name}.{key}") in RENAMED:
+            if (full := f"{name}.{key}") in OBSOLETE:
                 self.obsolete[full] = table.pop(key)
             elif not is_current:
                 raise self._unknown(name, key, table[key])

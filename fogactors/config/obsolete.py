@@ -10,3 +10,24 @@ RENAMED: Final = {
     "coord.step_ttl_s": "store.step_ttl_s",
 }
 """The current key for each old key. Both work, in the file and in the environment."""
+
+REMOVED: Final = (
+    "bus.reconnect_max_s",
+    "executor.guarantee_every",
+    "executor.help_grace_s",
+    "supervision.intensity",
+    "supervision.period_s",
+    "supervision.backoff_first_s",
+    "supervision.backoff_max_s",
+    "supervision.mailbox",
+    "cluster.server",
+    "cluster.redis_wait_s",
+    "cluster.master_wait_s",
+    "cluster.reach_tries",
+    "cluster.reach_every_s",
+    "cluster.forgotten_s",
+    "cluster.stop_drain_s",
+)
+"""Keys that are ignored with a warning. They are not errors, because every copy of the old sample file has them."""
+
+OBSOLETE: Final = (*RENAMED, *REMOVED)

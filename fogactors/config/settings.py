@@ -96,7 +96,6 @@ class BusSettings:
     management_url: str = field(default="", repr=False)
     boot_wait_s: Delay = CONNECT_TIMEOUT_S
     setup_wait_s: Delay = 0.0
-    reconnect_max_s: Seconds = 0.25
     publish_timeout_s: Seconds = PUBLISH_TIMEOUT_S
     consumer_timeout_s: Annotated[float, Meta(gt=SETTLE_MARGIN_S, le=YEAR_S)] = CONSUMER_TIMEOUT_S
     max_body_bytes: Count = MAX_BODY
@@ -132,9 +131,7 @@ class TlsSettings:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorSettings:
     look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = _EXECUTOR.look_ahead
-    guarantee_every: Annotated[int, Meta(ge=2)] = 10
     help_after_s: Delay = _EXECUTOR.help_after_s
-    help_grace_s: Seconds = 1.0
     drain_s: Seconds = _EXECUTOR.drain_s
     watchdog_s: Seconds = _EXECUTOR.watchdog_s
     feed: Literal["each", "off"] = "each"
@@ -149,15 +146,6 @@ class TasksSettings:
     process_start_s: Seconds = START_TIMEOUT_S
     unknown_for_s: Delay = _EXECUTOR.unknown_for_s
     limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = _EXECUTOR.limit_lease_s
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SupervisionSettings:
-    intensity: Annotated[int, Meta(ge=0)] = 3
-    period_s: Seconds = 5.0
-    backoff_first_s: Seconds = 0.2
-    backoff_max_s: Seconds = 30.0
-    mailbox: Count = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -283,7 +271,6 @@ class Settings:
     tiers: tuple[Tier, ...] = DEFAULT_TIERS
     executor: ExecutorSettings = ExecutorSettings()
     tasks: TasksSettings = TasksSettings()
-    supervision: SupervisionSettings = SupervisionSettings()
     heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
     probe: ProbeSettings = ProbeSettings()
     metrics: MetricsConfig = field(default_factory=MetricsConfig)

@@ -24,7 +24,7 @@ import anyio
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.registry import attended, embedded_broker
-from fogactors.bus.link import link_spec
+from fogactors.bus.link import RECONNECT, link_spec
 from fogactors.core import (
     ActorSystem,
     Backoff,
@@ -52,8 +52,6 @@ from fogactors.wire.url import MEMORY, with_quoted_login
 
 TRY_S: Final = 5.0
 """The longest attempt to connect: a host that drops packets must not take all of the time."""
-RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
-"""As for roles. An attempt at a closed port takes a millisecond."""
 ENVELOPE_BYTES: Final = 65_536
 """The limit holds for what an application publishes. We publish it again in a dead letter, as base64."""
 

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from fogactors.bus.base import Bus
-from fogactors.bus.link import LinkState, link_spec
+from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
 from fogactors.messages import Command, Control
@@ -30,10 +30,6 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 DRAIN_MARGIN_S: Final = 8.0
 """Seconds for an executor after its drain: to kill unfinished tasks, hand them back, and close its channels."""
 
-RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
-"""Faster than other restarts: a try at a closed port costs a millisecond, and after a pause of half a minute the
-broker might have been back for longer than it was down."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleContext:
@@ -44,7 +40,6 @@ class RoleContext:
         make_bus: Returns a connection of its own for each tree, so that no tree can disturb another's.
         history: The limits that the reaper sets for the history of tasks; None: it sets none.
         serve_metrics: Starts the metrics server. Injected, because only `observe` knows Prometheus.
-        reconnect: The pace at which lost connections are opened again; `backoff` is that of all other restarts.
         memory: The memory of this process, shared by the executors of all its tiers.
         health: Where a role adds what probes report.
         request_stop: Asks the program to stop, as SIGTERM does; called by the command `drain`.
@@ -71,9 +66,7 @@ class RoleContext:
     serve_metrics: Callable[[Reports], MetricsServer] | None = None
     intensity: Intensity = field(default_factory=Intensity)
     backoff: Backoff = field(default_factory=Backoff)
-    reconnect: Backoff = RECONNECT
     timings: Timings = DEFAULT_TIMINGS
-    mailbox: int = 1000
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     now: Callable[[], datetime] = utc_now
     health: Health = field(default_factory=Health)
@@ -119,5 +112,5 @@ def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> 
         exceeded="pause",
         intensity=context.intensity,
         backoff=context.backoff,
-        children=(link_spec(bus, context.reconnect, state), *children),
+        children=(link_spec(bus, RECONNECT, state), *children),
     )

@@ -44,7 +44,6 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
             context.memory,
         ),
         shutdown_s=config.drain_s + DRAIN_MARGIN_S,
-        mailbox=context.mailbox,
     )
 
     async def describe(_: ControlActor, __: Control) -> list[Signature]:

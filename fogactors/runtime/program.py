@@ -18,10 +18,8 @@ from fogactors.config.settings import Settings
 from fogactors.core import (
     CANCEL_GRACE_S,
     ActorSystem,
-    Backoff,
     ChildSpec,
     Events,
-    Intensity,
     Ref,
     RemoveChild,
     StartChild,
@@ -248,7 +246,7 @@ def role_context(
     service: ServiceRoutes | None = None,
 ) -> RoleContext:
     """Return what roles are given, from the settings."""
-    tasks, supervision = settings.tasks, settings.supervision
+    tasks = settings.tasks
     store = services.store("roles")
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
 
@@ -278,10 +276,6 @@ def role_context(
         history=settings.history,
         metrics=settings.metrics,
         serve_metrics=serve,
-        intensity=Intensity(supervision.intensity, supervision.period_s),
-        backoff=Backoff(first_s=supervision.backoff_first_s, max_s=supervision.backoff_max_s),
-        reconnect=Backoff(first_s=min(0.05, settings.bus.reconnect_max_s), max_s=settings.bus.reconnect_max_s),
-        mailbox=supervision.mailbox,
         memory=MemoryBudget(memory_mb),
         health=health or Health(dead_s=settings.heartbeat.loop_dead_s),
         request_stop=request_stop,

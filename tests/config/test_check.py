@@ -31,7 +31,6 @@ def test_defaults_are_fine():
         ({"heartbeat": {"ttl_s": 59.0}}, "error", "heartbeat.ttl_s", "59.0 is less than twice interval_s = 30.0"),
         ({"heartbeat": {"loop_dead_s": 29.0}}, "error", "heartbeat.loop_dead_s", "29.0 is less than loop_blocked_s"),
         ({"probe": {"port": 9464}, "metrics": {"port": 9464}}, "error", "metrics.port", "9464 is .probe. port as well"),
-        ({"supervision": {"backoff_max_s": 0.1}}, "error", "supervision.backoff_max_s", "less than backoff_first_s"),
         ({"store": {"result_ttl_s": 90.0}}, "warning", "store.result_ttl_s", "90.0 is not more than the 90 s"),
         ({"shutdown": {"budget_s": 27.9}}, "warning", "shutdown.budget_s", "27.9 leaves less than 8 s after .*20"),
         ({"bus": {"max_body_bytes": 65_535}}, "warning", "store.result_inline_bytes", "65536 is more than"),

@@ -1,6 +1,7 @@
 """Configuration that was written for an earlier version."""
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from fogactors import Service
 from fogactors.config.check import check
 from fogactors.config.load import env_name
-from fogactors.config.obsolete import RENAMED
+from fogactors.config.obsolete import REMOVED, RENAMED
 from fogactors.config.settings import Settings, load
 from tests.config.test_settings import SAMPLE, error, read
 
@@ -75,3 +76,17 @@ def test_stack_avoids_names_that_older_images_reject():
     sample = load(SAMPLE, {}, default_ok=False)
     variables = {name for file in SAMPLE.parent.glob("swarm/*.yml") for name in re.findall(r"\w+", file.read_text())}
     assert [key for key in RENAMED.values() if sample.source(key) != "default" or env_name(key) in variables] == []
+
+
+def test_copy_of_old_sample_loads_with_one_warning(caplog):
+    copy = Path(shutil.copy(Path(__file__).with_name("old_actors.toml"), Path.cwd()))
+    for _ in range(2):
+        assert load(copy, {}, default_ok=False) == Settings()
+    (record,) = caplog.records
+    assert record.levelname == "WARNING"
+    assert [key for key in REMOVED if key not in record.getMessage()] == []
+
+
+def test_check_reports_removed_variable():
+    (finding,) = check(read("", {"FOGACTORS_SUPERVISION__MAILBOX": "not validated"}))
+    assert (finding.level, finding.key) == ("warning", "FOGACTORS_SUPERVISION__MAILBOX")

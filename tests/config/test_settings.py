@@ -87,10 +87,10 @@ def test_named_file_must_exist(default_ok):
 
 def test_environment_wins_over_the_file_and_the_file_over_defaults():
     settings = read("[executor]\ndrain_s = 5\nlook_ahead = 3", {"FOGACTORS_EXECUTOR__DRAIN_S": "7.5"})
-    assert (settings.executor.drain_s, settings.executor.look_ahead, settings.executor.guarantee_every) == (7.5, 3, 10)
+    assert (settings.executor.drain_s, settings.executor.look_ahead, settings.executor.watchdog_s) == (7.5, 3, 10)
     assert settings.source("executor.drain_s") == "FOGACTORS_EXECUTOR__DRAIN_S"
     assert settings.source("executor.look_ahead") == "actors.toml"
-    assert settings.source("executor.guarantee_every") == "default"
+    assert settings.source("executor.watchdog_s") == "default"
     assert list(settings.provenance) == [key for key, _ in settings.items()]
 
 
@@ -98,7 +98,7 @@ def test_environment_wins_over_the_file_and_the_file_over_defaults():
     ("variable", "text", "value"),
     [
         ("FOGACTORS_NODE__NAME", "fog-1", "fog-1"),
-        ("FOGACTORS_SUPERVISION__MAILBOX", "50", 50),
+        ("FOGACTORS_TASKS__RECYCLE_AFTER", "50", 50),
         ("FOGACTORS_TIERS__LIGHT__CPU", "0.25", 0.25),
         ("FOGACTORS_LOG__FORMAT", "json", "json"),
         ("FOGACTORS_TASKS__MODULES", "a.b, c,", ("a.b", "c")),

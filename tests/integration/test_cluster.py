@@ -281,7 +281,7 @@ async def test_forgotten_while_it_kept_its_data(brokers):
     node.kill9()
     await eventually(lambda: _lacks(peer.running, node.name), "its peers see that it is gone")
     await peer.ctl.forget(node.name, via=peer.name)
-    node.start(CLUSTER__FORGOTTEN_S="10")
+    node.start()
     await brokers.wait_whole()
 
     assert {"WipeThenJoin", "Join"} <= brokers.plans(marks)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
+from fogactors.bus.link import RECONNECT
 from fogactors.config.settings import ProbeSettings, Settings
 from fogactors.core import ActorStarted, Events, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused
@@ -86,7 +87,7 @@ async def test_a_refused_login_is_reported_and_retried_slowly():
         broker.faults.login_refused = "mq:5672 refuses user 'reaper': wrong name or password"
         broker.faults.drop_connections()
         slow = await recorder.wait_for(
-            SupervisorPaused, where=lambda event: event.delay_s > 2 * settings.bus.reconnect_max_s, timeout=10
+            SupervisorPaused, where=lambda event: event.delay_s > 2 * RECONNECT.max_s, timeout=10
         )
         assert slow.path == "fogactors/dlq-reaper"
         refused = "not connected: mq:5672 refuses user 'reaper': wrong name or password"

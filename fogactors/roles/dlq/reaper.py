@@ -375,10 +375,9 @@ class HistoryKeeper(Actor[None]):
 
 def tree(context: RoleContext) -> SupervisorSpec:
     bus = context.make_bus("dlq-reaper")
-    mailbox = max(context.mailbox, 4 * PREFETCH)
     config, writer = context.history, HistoryWriter(context.store, f"{context.node}/dlq-reaper")
     keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
-    reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer), mailbox=mailbox)
+    reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer))
     indexer = ChildSpec(id="indexer", factory=lambda: DLQIndexer(context, bus))
     flows = ChildSpec(id="flows", factory=lambda: FlowRepairer(context, bus, config and writer))
     return controlled(context, "dlq-reaper", bus, *keeper, reaper, indexer, flows)

@@ -95,7 +95,7 @@ def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
     reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s)
     endpoint = ChildSpec(id="endpoint", factory=lambda: MetricsEndpoint(reports, serve))
     bus = context.make_bus(NAME)
-    sink = ChildSpec(id="sink", factory=lambda: MetricsSink(bus, reports), mailbox=max(context.mailbox, 2 * PREFETCH))
+    sink = ChildSpec(id="sink", factory=lambda: MetricsSink(bus, reports))
     return (
         SupervisorSpec(id="metrics-endpoint", exceeded="pause", backoff=context.backoff, children=(endpoint,)),
         controlled(context, NAME, bus, sink),

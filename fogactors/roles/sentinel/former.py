@@ -144,7 +144,7 @@ class Former(SentinelActor):
             case plan.Refuse(why):
                 state.unsettle(why)
                 state.came_up = state.came_up or self._own_status is not None
-                return state.config.reach_every_s
+                return state.timings.peer_poll_s
             case plan.Ready(missing):
                 if self._silent or not await self._settle(missing):
                     return self._pace(state.timings.cluster_poll_s)
@@ -219,7 +219,7 @@ class Former(SentinelActor):
                     f"{state.node} did not come up within {state.config.boot_s:g} s; it is started anew. Give it more "
                     "([cluster] boot_s) if it has that much to recover"
                 ) from error
-            return "starting", None, booting_s > state.config.forgotten_s
+            return "starting", None, booting_s > state.timings.slow_boot_s
         finally:
             self._status_s = time.monotonic() - asked_at
         self._silent = 0
@@ -243,11 +243,12 @@ class Former(SentinelActor):
         config = self._state.config
         whole = own is not None and set(config.nodes) <= own.running
         booting_s = time.monotonic() - self._state.server.started_at
-        boots = server == "starting" and (data != "kept" or booting_s < config.forgotten_s)
+        timings = self._state.timings
+        boots = server == "starting" and (data != "kept" or booting_s < timings.slow_boot_s)
         starts = server == "stopped" and data == "kept" and not failed
         if whole or ((boots or starts) and not self._state.data.marked("recover")):
             self._peers = ()  # no decision depends on them
-        elif fresh or time.monotonic() - self._peers_asked_at >= config.reach_every_s or not self._is_look_costly():
+        elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_look_costly():
             self._peers = await look_at(self._state.ctl, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
@@ -368,24 +369,23 @@ class Former(SentinelActor):
 
     def _wait(self, why: str, on: plan.On) -> float:
         """Return the seconds to rest. Raises `NotFormed` after the longest wait, so that the reason is reported."""
-        state, config = self._state, self._state.config
+        state = self._state
         if self._own_status is not None:  # the node runs, but its cluster has no majority
             known = state.is_known(self._own_status)
             state.settle(self._own_status, why)
             if not known:
                 state.tell_changed()
-            return config.reach_every_s
+            return state.timings.peer_poll_s
         if state.server.running:
             return self._pace(BOOT_PACE_S)  # `_own` limits the time for which it boots
         state.unsettle(why)
         now = time.monotonic()
         if self._waiting[0] != on:
             self._waiting = (on, now)
-        limits = {"store": config.redis_wait_s, "lease": config.master_wait_s}
-        limit_s = limits.get(on, config.reach_tries * config.reach_every_s)
+        limit_s = state.timings.cluster_wait_s
         if now - self._waiting[1] > limit_s:
             raise NotFormed(f"{state.node} waited {limit_s:g} s: {why}")
-        return config.reach_every_s if self._is_look_costly() else PACE_S
+        return state.timings.peer_poll_s if self._is_look_costly() else PACE_S
 
     def _emit_action(self, action: plan.Action) -> None:
         """Report an action once, however often it is planned in a row."""

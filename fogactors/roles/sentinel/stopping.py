@@ -8,6 +8,7 @@ from typing import Final
 
 import anyio
 
+from fogactors.cluster.config import STOP_DRAIN_S
 from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import Exit, StopRequested
 from fogactors.errors import StoreError
@@ -68,7 +69,7 @@ class Stopper(SentinelActor):
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew)
             await self._step("quorum without us", deadline, self._quorum_without_us)
-            await self._step("drain", anyio.current_time() + config.stop_drain_s, state.ctl.drain)
+            await self._step("drain", anyio.current_time() + STOP_DRAIN_S, state.ctl.drain)
             tasks.cancel_scope.cancel()
 
     async def _take_turn(self, deadline: float) -> str:

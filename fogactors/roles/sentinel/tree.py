@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from fogactors.cluster.config import STOP_DRAIN_S
 from fogactors.cluster.ctl import Ctl
 from fogactors.cluster.data import DataDir
 from fogactors.cluster.server import ServerProcess, environment
@@ -75,7 +76,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
     context.health.ready("broker", lambda: state.why)
     bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=lambda: Announcer(state, bus)))
     beats = replace(context, broker_node=lambda: state.node if state.came_up and state.server.running else "")
-    prepare_s = config.stop_wait_s + config.stop_drain_s
+    prepare_s = config.stop_wait_s + STOP_DRAIN_S
     return SupervisorSpec(
         id=ROLE,
         exceeded="pause",

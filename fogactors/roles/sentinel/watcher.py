@@ -64,7 +64,7 @@ class Watcher(SentinelActor):
     async def _turn(self) -> float:
         state, config = self._state, self._state.config
         booting_s = time.monotonic() - state.server.started_at
-        if state.server.running and (state.came_up or booting_s >= config.forgotten_s):
+        if state.server.running and (state.came_up or booting_s >= state.timings.slow_boot_s):
             reached = await reach(config.peers, config.epmd_port)
             if self._reached and reached != self._reached:
                 state.ask_look()

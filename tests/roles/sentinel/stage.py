@@ -118,9 +118,11 @@ async def stage(
             data_dir=str(folder / "data"),
             command=(str(tool),),
             epmd_port=listener.extra(SocketAttribute.local_port),
-            **{"reach_every_s": 0.1, "lease_s": 1.0, "stop_wait_s": 2.0, **settings},
+            **{"lease_s": 1.0, "stop_wait_s": 2.0, **settings},
         )
-        context = replace(role_context(Settings(cluster=cluster, users=users), services), timings=timings)
+        context = replace(
+            role_context(Settings(cluster=cluster, users=users), services), timings=replace(timings, peer_poll_s=0.1)
+        )
         here.sentinel = node_sentinel.state_of(context, {"PATH": "/usr/bin:/bin"})
         tree = node_sentinel.tree(context, here.sentinel)
         here.tree = replace(tree, backoff=Backoff(first_s=0.05, max_s=0.1))

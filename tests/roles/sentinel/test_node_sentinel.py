@@ -29,6 +29,7 @@ from fogactors.roles.sentinel.state import (
 from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import Program, role_context
 from fogactors.testing.kit import eventually
+from fogactors.timings import Timings
 from fogactors.wire.access import TAG
 from tests.roles.sentinel.stage import A, B, C, running, stage
 
@@ -152,7 +153,7 @@ async def test_the_rest_of_an_interrupted_join_does_not_block_a_new_cluster(tmp_
 
 async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
     """The other nodes are blank, as they are after a majority has lost its volumes."""
-    async with stage(tmp_path, A, B, C, forgotten_s=0.001) as here:
+    async with stage(tmp_path, A, B, C, timings=Timings(slow_boot_s=0.001)) as here:
         for peer in (B, C):
             await here.sentinel.store.acquire(blank_lease(peer), peer, 60)
         async with running(here) as recorder:
@@ -180,7 +181,7 @@ async def test_a_node_settles_only_after_a_peer_confirms_it(tmp_path):
 
 
 async def test_a_wait_ends_after_its_limit_and_names_the_reason(tmp_path):
-    async with stage(tmp_path, A, B, C, reach_tries=3) as here, running(here) as recorder:
+    async with stage(tmp_path, A, B, C, timings=Timings(cluster_wait_s=0.3)) as here, running(here) as recorder:
         ended = await recorder.wait_for(ActorExited, path="node-sentinel/former")
         assert f"{A} waited 0.3 s: it is blank, and does not know what data these have: {B} (not running)" in str(
             ended.exit.error

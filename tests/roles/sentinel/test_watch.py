@@ -21,7 +21,7 @@ pytestmark = pytest.mark.asyncio
 
 async def test_a_booting_node_without_peers_reports_a_lost_quorum(tmp_path):
     """After a power cut a server waits for the other hosts, which may stay off."""
-    async with stage(tmp_path, A, B, C, forgotten_s=0.5) as here:
+    async with stage(tmp_path, A, B, C, timings=Timings(slow_boot_s=0.5)) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         async with running(here) as recorder:
