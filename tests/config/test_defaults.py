@@ -1,0 +1,52 @@
+"""Defaults that the documentation and the images repeat must equal those in the code."""
+
+from pathlib import Path
+
+import pytest
+
+from fogactors.config.settings import Settings
+
+ROOT = Path(__file__).parents[2]
+DEFAULTS = dict(Settings().items())
+WEEK_S = 7 * 86_400
+
+
+@pytest.mark.parametrize(
+    ("key", "unit", "template", "pages"),
+    [
+        ("bus.boot_wait_s", 1, "boot_wait_s` ({} s", "running"),
+        ("bus.max_body_bytes", 2**20, " {} MiB", "foreign-clients reference-map"),
+        ("store.result_ttl_s", 60, "{} minutes", "celery django limits service"),
+        ("store.result_ttl_s", 1, " {} s", "foreign-clients semantics"),
+        ("store.result_inline_bytes", 1024, "{} KiB", "celery django flows service steps"),
+        ("store.idempotency_ttl_s", 86_400, " {} day", "service"),
+        ("store.step_ttl_s", WEEK_S, " {} week", "steps"),
+        ("executor.drain_s", 1, "{} s", "celery messaging service"),
+        ("tasks.time_limit_s", 60, " {} minutes", "celery reference-map"),
+        ("tasks.time_limit_s", 1, " {} |", "messaging service"),
+        ("tasks.unknown_for_s", 3600, " {} hour", "service"),
+        ("tasks.limit_lease_s", 1, "lease of {} s", "limits"),
+        ("metrics.interval_s", 1, "interval_s` ({} s", "metrics"),
+        ("history.keep_s", WEEK_S, " {} week", "console"),
+        ("history.max_mb", 1, " {} MiB", "console"),
+        ("console.port", 1, " {} ", "console"),
+        ("dlq.retention_s", WEEK_S, " {} week", "dead-letters"),
+    ],
+)
+def test_docs_state_the_default(key, unit, template, pages):
+    amount = DEFAULTS[key] / unit
+    words = ("1", "a", "an", "one") if amount == 1 else (f"{amount:g}",)
+    for page in pages.split():
+        text = (ROOT / f"docs/{page}.md").read_text()
+        assert any(template.format(word) in text for word in words), page
+
+
+@pytest.mark.parametrize(
+    ("file", "line"),
+    [
+        ("rabbitmq.conf", f"consumer_timeout = {DEFAULTS['bus.consumer_timeout_s'] * 1000:.0f}\n"),
+        ("Dockerfile", f"FOGACTORS_CLUSTER__DATA_DIR={DEFAULTS['cluster.data_dir']} "),
+    ],
+)
+def test_broker_image_matches_the_default(file, line):
+    assert line in (ROOT / "images/rabbitmq" / file).read_text()
