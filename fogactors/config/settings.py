@@ -1,8 +1,6 @@
 """The settings of a process, and `load`, which reads them from `actors.toml`, the environment and secret files.
 
-A class is a table, a field its key, and the type has the range; `actors.toml` at the root of the repository explains
-each key. `conflicts` are values that contradict each other, and `load` refuses them. Rules for values that are only
-unwise, or that need the task modules, are in `fogactors.config.check`.
+`load` rejects contradictory values. Checks that only warn, or need the task modules, are in `fogactors.config.check`.
 """
 
 from __future__ import annotations
@@ -13,292 +11,43 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, Final, Literal, cast, get_args
+from typing import Any, Final, cast, get_args
 from urllib.parse import quote, urlencode, urlsplit
 
-from msgspec import Meta
-
-from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cluster.config import ClusterConfig, host_name
 from fogactors.config.load import dotted, load_tables, override, wrong
-from fogactors.config.topology import (
-    Conflict,
-    ExchangeSettings,
-    PolicySettings,
-    QueueSettings,
-    task_queues,
-    topology_conflicts,
-)
+from fogactors.config.tables import ExchangeSettings, QueueSettings, Tables, TlsSettings
+from fogactors.config.topology import Conflict, task_queues, topology_conflicts
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
-from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
-from fogactors.role_config import HeartbeatConfig, MetricsConfig
-from fogactors.store.schedules import Missed, Overlap, Timing
-from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
-from fogactors.tasks.deadletter import DlqConfig
-from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.history import HistoryConfig
-from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
-from fogactors.tasks.tiers import DEFAULT_TIERS, Tier
-from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
-from fogactors.wire.topology import CONSUMER_TIMEOUT_S, EVENTS_MAX_LENGTH
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 DEFAULT_FILE: Final = "actors.toml"
 URL_VARIABLE: Final = "FOGACTORS_URL"
 """Names the broker and the store of a client."""
 
-CONSOLE_PORT: Final = 8460
-
-Name = Annotated[
-    str,
-    Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
-]
-ServiceName = Annotated[
-    str,
-    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
-]
-ScheduleId = Annotated[
-    str,
-    Meta(pattern=r"^[a-z0-9_-]{1,50}/[A-Za-z0-9_.:@-]{1,100}\Z", description='"<service>/<name>", as in "shop/report"'),
-]
-Sha256 = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hexadecimal digits")]
-Secret = Annotated[str, Meta(pattern=r"^(.{12,})?\Z", description="at least 12 characters")]
-PublicUrl = Annotated[
-    str,
-    Meta(
-        pattern=r"^(https?://[a-z0-9.-]+(:\d+)?(/[A-Za-z0-9._~-]+)*/?)?\Z",
-        description="a URL such as https://example.org/fog",
-    ),
-]
-
-
-_EXECUTOR: Final = ExecutorConfig(node="", tier="")
-"""The defaults of the settings that executors use."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeSettings:
-    name: Name = ""
-    user: str = ""
-    memory_mb: Annotated[int, Meta(ge=0)] = 0
-
-    def __post_init__(self) -> None:
-        if not self.name:
-            object.__setattr__(self, "name", host_name())
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BusSettings:
-    url: str = field(default=MEMORY, repr=False)  # it may have a password
-    management_url: str = field(default="", repr=False)
-    boot_wait_s: Delay = CONNECT_TIMEOUT_S
-    setup_wait_s: Delay = 0.0
-    publish_timeout_s: Seconds = PUBLISH_TIMEOUT_S
-    consumer_timeout_s: Annotated[float, Meta(gt=SETTLE_MARGIN_S, le=YEAR_S)] = CONSUMER_TIMEOUT_S
-    max_body_bytes: Count = MAX_BODY
-
-    @property
-    def max_time_limit_s(self) -> float:
-        """The largest time limit that a task may have."""
-        return longest_s(self.consumer_timeout_s)
-
-    @property
-    def is_embedded(self) -> bool:
-        """Return whether the broker is in this process."""
-        return self.url.startswith("memory:")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoreSettings:
-    url: str = field(default=MEMORY, repr=False)  # it may have a password
-    result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
-    result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
-    idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
-    step_ttl_s: Seconds = _EXECUTOR.step_ttl_s
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TlsSettings:
-    enabled: bool = False
-    ca_file: str = ""
-    cert_file: str = ""
-    key_file: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExecutorSettings:
-    look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = _EXECUTOR.look_ahead
-    help_after_s: Delay = _EXECUTOR.help_after_s
-    drain_s: Seconds = _EXECUTOR.drain_s
-    watchdog_s: Seconds = _EXECUTOR.watchdog_s
-    feed: Literal["each", "off"] = "each"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TasksSettings:
-    modules: tuple[str, ...] = ()
-    service: str = ""
-    time_limit_s: Seconds = _EXECUTOR.time_limit_s
-    recycle_after: Count = RECYCLE_AFTER
-    process_start_s: Seconds = START_TIMEOUT_S
-    unknown_for_s: Delay = _EXECUTOR.unknown_for_s
-    limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = _EXECUTOR.limit_lease_s
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeSettings:
-    host: str = "127.0.0.1"
-    port: Port = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsoleSettings:
-    host: str = "127.0.0.1"
-    port: Port = CONSOLE_PORT
-    url: PublicUrl = ""
-    token: Secret = field(default="", repr=False)
-    hide: tuple[str, ...] = ("*password*", "*secret*", "*token*")
-    cert_file: str = ""
-    key_file: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsoleUserSettings:
-    """A person who signs in to the console. Without a password they cannot."""
-
-    name: str
-    role: Literal["viewer", "operator"] = "viewer"
-    password: Secret = field(default="", repr=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventsSettings:
-    max_length: Count = EVENTS_MAX_LENGTH
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScheduleSettings:
-    """A schedule of a service. `Service.every` describes the keys."""
-
-    name: ScheduleId
-    task: str
-    args: dict[str, Any] | None = None
-    cron: str = ""
-    every_s: Delay = 0.0
-    tz: str = Timing().tz
-    overlap: Overlap = Timing().overlap
-    missed: Missed = Timing().missed
-    missed_within_s: Seconds = Timing().missed_within_s
-    missed_max: Count = Timing().missed_max
-
-    def timing(self) -> Timing:
-        """Return its due times and policies. Raises `ConfigError`."""
-        from fogactors.tasks.schedules.timing import make_timing  # here, because most commands need no cron
-
-        if bool(self.cron) == bool(self.every_s):
-            raise ConfigError("give either cron or every_s")
-        options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
-        return make_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UserSettings:
-    """A user of the broker and of Redis. `fogactors.wire.access` derives its permissions from its roles.
-
-    Without `login` it has the name of its table. Without a password it does not exist; `password_sha256` is enough to
-    make Redis' ACL file.
-    """
-
-    name: str
-    roles: tuple[str, ...]
-    tiers: tuple[str, ...] = ()
-    services: tuple[ServiceName, ...] = ()
-    login: Name = ""
-    password: str = field(default="", repr=False)
-    password_sha256: Sha256 = field(default="", repr=False)
-
-    @property
-    def login_name(self) -> str:
-        return self.login or self.name
-
-
-DEFAULT_USERS: Final = (
-    UserSettings(name="admin", roles=("admin",)),
-    UserSettings(name="operator", roles=("operator",)),
-    UserSettings(name="sentinel", roles=("node-sentinel",)),
-    UserSettings(name="worker1", roles=("tier-executor",), tiers=("light",)),
-    UserSettings(name="worker2", roles=("tier-executor",), tiers=("medium",)),
-    UserSettings(name="worker3", roles=("tier-executor",), tiers=("heavy",)),
-    UserSettings(name="reaper", roles=("dlq-reaper",)),
-    UserSettings(name="metrics", roles=("metrics-sink",)),
-    UserSettings(name="submitter", roles=("submitter",)),
-    UserSettings(name="redis", roles=("redis-admin",)),
-)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UpSettings:
-    password: Secret = field(default="", repr=False)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShutdownSettings:
-    budget_s: Seconds = 30.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogSettings:
-    level: Literal["debug", "info", "warning", "error"] = "info"
-    format: Literal["auto", "text", "json"] = "auto"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
-    """All tables. `Settings()` has the defaults.
+class Settings(Tables):
+    """All tables and the source of each value. `Settings()` has the defaults.
 
     Attributes:
         provenance: The source of each dotted key: `default`, the file's path, or a variable. Comparisons ignore it.
         obsolete: The obsolete variables and file keys that are set, each with its key in `fogactors.config.obsolete`.
     """
 
-    node: NodeSettings = field(default_factory=NodeSettings)
-    bus: BusSettings = BusSettings()
-    store: StoreSettings = StoreSettings()
-    tls: TlsSettings = TlsSettings()
-    tiers: tuple[Tier, ...] = DEFAULT_TIERS
-    executor: ExecutorSettings = ExecutorSettings()
-    tasks: TasksSettings = TasksSettings()
-    heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
-    probe: ProbeSettings = ProbeSettings()
-    metrics: MetricsConfig = field(default_factory=MetricsConfig)
-    history: HistoryConfig = field(default_factory=HistoryConfig)
-    up: UpSettings = UpSettings()
-    console: ConsoleSettings = ConsoleSettings()
-    console_users: tuple[ConsoleUserSettings, ...] = ()
-    cluster: ClusterConfig = field(default_factory=ClusterConfig)
-    dlq: DlqConfig = field(default_factory=DlqConfig)
-    events: EventsSettings = EventsSettings()
-    exchanges: tuple[ExchangeSettings, ...] = ()
-    queues: tuple[QueueSettings, ...] = ()
-    policies: tuple[PolicySettings, ...] = ()
-    schedules: tuple[ScheduleSettings, ...] = ()
-    users: tuple[UserSettings, ...] = DEFAULT_USERS
-    shutdown: ShutdownSettings = ShutdownSettings()
-    log: LogSettings = LogSettings()
     provenance: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
     obsolete: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
 
     def items(self) -> Iterator[tuple[str, object]]:
         """Yield each dotted key with its value, such as `executor.drain_s`, `tiers.light.cpu` and
         `dlq.failed.max_replays`, in the order of the file."""
-        for table in fields(self):
+        for table in fields(Tables):
             if isinstance(rows := getattr(self, table.name), tuple):
                 for row in cast("tuple[Any, ...]", rows):
                     yield from _items(dotted(table.name, row.name), row, without="name")
-            elif is_dataclass(rows):
+            else:
                 yield from _items(table.name, getattr(self, table.name))
 
     @property

@@ -10,14 +10,12 @@ import difflib
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import MISSING, dataclass, fields, replace
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
-
-from msgspec import Meta
+from dataclasses import MISSING, fields, replace
+from typing import Any, Final
 
 from fogactors.config.load import dotted, env_name
+from fogactors.config.tables import PolicySettings, QueueSettings, Tables
 from fogactors.messages import PRIORITIES
-from fogactors.ranges import YEAR_S, Delay
 from fogactors.wire.cycles import dead_letter_cycles
 from fogactors.wire.topology import (
     CONSUMER_TIMEOUT_S,
@@ -29,27 +27,17 @@ from fogactors.wire.topology import (
     WORK_PREFIX,
     Binding,
     Exchange,
-    ExchangeType,
     Policy,
     Queue,
     QueueFamily,
-    QueueType,
     Topology,
     fog_topology,
 )
 from fogactors.wire.work import declared_work, work_queue
 
-if TYPE_CHECKING:
-    from fogactors.config.settings import Settings
-
-
 Conflict = tuple[tuple[str, ...], str]
 """The dotted keys that are involved, the one to name first, and what is wrong."""
 
-Entity = Annotated[
-    str,
-    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,126}\Z", description="at most 127 letters, digits and . _ : -"),
-]
 
 TAKEN: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
 """Prefixes of queues that the system, its clients or the broker create."""
@@ -57,54 +45,12 @@ MAX_NESTED: Final = 3
 """Policies whose prefixes contain each other. Each has a precedence of its own."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExchangeSettings:
-    """An exchange. `publishers` may write to it, and `subscribers` may bind their own queues to it."""
-
-    name: Entity
-    type: ExchangeType
-    publishers: tuple[str, ...] = ()
-    subscribers: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PolicySettings:
-    """Limits of all queues whose names begin with `name`. With 0, an empty text or -1 the broker's own limit counts."""
-
-    name: Entity
-    max_length: Annotated[int, Meta(ge=0)] = 0
-    overflow: Literal["", "drop-head", "reject-publish"] = ""
-    message_ttl_s: Delay = 0.0
-    expires_s: Delay = 0.0
-    dead_letter_exchange: str = ""
-    dead_letter_key: str = ""
-    dead_letter_strategy: Literal["", "at-most-once", "at-least-once"] = ""
-    delivery_limit: Annotated[int, Meta(ge=-1)] = -1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueSettings(PolicySettings):
-    """A queue. The policy with the longest prefix of its name has the limits that the queue does not set.
-
-    `bindings` are `<exchange> <key>`, or the name of a fanout exchange. `priority` makes it a queue for a `TaskQueue`
-    with `declared=True`: one queue for each priority, or one with levels. `retry_to` makes it a delay queue for another
-    one.
-    """
-
-    type: QueueType = "quorum"
-    bindings: tuple[str, ...] = ()
-    priority: Literal["", "bands", "levels"] = ""
-    retry_to: str = ""
-    max_age_s: Annotated[int, Meta(ge=0, le=int(10 * YEAR_S))] = 0
-    readers: tuple[str, ...] = ()
-
-
 _DEFAULTS: Final[dict[str, Any]] = {
     each.name: each.default for each in fields(PolicySettings) if each.default is not MISSING
 }
 
 
-def topology_of(settings: Settings, *, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
+def topology_of(settings: Tables, *, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
     """Return the system's topology and what applications declare."""
     timeout_s = settings.bus.consumer_timeout_s
     queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
@@ -117,7 +63,7 @@ def topology_of(settings: Settings, *, tasks_max_length: int = WORK_MAX_LENGTH) 
     return _system(settings, tasks_max_length) + declared
 
 
-def _system(settings: Settings, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
+def _system(settings: Tables, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
     return fog_topology(
         tuple(tier.name for tier in settings.tiers),
         retention_s=settings.dlq.retention_s,
@@ -199,13 +145,13 @@ def _binding(text: str, queue: str) -> Binding:
 # -- conflicts
 
 
-def topology_conflicts(settings: Settings) -> Iterator[Conflict]:
+def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
     """Yield what the broker would refuse, or would do otherwise than the settings say."""
     problems = [*_taken_names(settings), *_wrong_limits(settings), *_unknown_users(settings)]
     yield from problems or _cycles(settings)  # cycles can only be found in a valid topology
 
 
-def _taken_names(settings: Settings) -> Iterator[Conflict]:
+def _taken_names(settings: Tables) -> Iterator[Conflict]:
     """Find names of the system or the broker, and those that share their variables with another."""
     system = _system(settings)
     kinds = {each.name: each.type for each in system.exchanges}
@@ -239,7 +185,7 @@ def _taken_names(settings: Settings) -> Iterator[Conflict]:
             yield (key,), f"another name has the same variables, {env_name(key)}__...; rename one"
 
 
-def _unknown_users(settings: Settings) -> Iterator[Conflict]:
+def _unknown_users(settings: Tables) -> Iterator[Conflict]:
     known = [user.name for user in settings.users]
     for table, key in (("exchanges", "publishers"), ("exchanges", "subscribers"), ("queues", "readers")):
         for row in getattr(settings, table):
@@ -249,7 +195,7 @@ def _unknown_users(settings: Settings) -> Iterator[Conflict]:
                     yield (dotted(table, row.name, key),), text
 
 
-def _wrong_limits(settings: Settings) -> Iterator[Conflict]:
+def _wrong_limits(settings: Tables) -> Iterator[Conflict]:
     kinds: dict[str, str] = {each.name: each.type for each in _system(settings).exchanges}
     kinds |= {each.name: each.type for each in settings.exchanges}
     for policy in settings.policies:
@@ -345,7 +291,7 @@ def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
     return f'there is no exchange "{name}"; {there}'
 
 
-def _cycles(settings: Settings) -> Iterator[Conflict]:
+def _cycles(settings: Tables) -> Iterator[Conflict]:
     queues = {queue.name: queue for queue in settings.queues}
     for way in dead_letter_cycles(topology_of(settings)):
         queue = queues.get(way[0])

@@ -15,7 +15,7 @@ from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.wire.codec import decode, encode
 
 if TYPE_CHECKING:
-    from fogactors.config.settings import ScheduleSettings
+    from fogactors.config.tables import ScheduleSettings
     from fogactors.service.service import Link, Service
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.schedules.manage import ScheduleStatus

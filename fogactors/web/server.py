@@ -19,7 +19,8 @@ import anyio
 import uvicorn
 
 from fogactors.bus.base import Bus
-from fogactors.config.settings import CONSOLE_PORT, Settings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import CONSOLE_PORT
 from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
 from fogactors.errors import BusError, ConfigError
 from fogactors.listener import accepting, bind

@@ -9,7 +9,8 @@ import anyio
 import pytest
 
 from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import BusSettings, Settings, StoreSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
 from fogactors.roles.heartbeat import HeartbeatLost

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.config.settings import TlsSettings, load, with_tls
+from fogactors.config.settings import load, with_tls
+from fogactors.config.tables import TlsSettings
 from fogactors.errors import ConfigError
 
 ON = TlsSettings(enabled=True, ca_file="/run/ca.pem")

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from fogactors.config.settings import DEFAULT_FILE, Settings, load, users_of
-from fogactors.config.topology import ExchangeSettings, PolicySettings, QueueSettings, topology_of
+from fogactors.config.tables import ExchangeSettings, PolicySettings, QueueSettings
+from fogactors.config.topology import topology_of
 from fogactors.errors import ConfigError
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology, fog_topology
 from fogactors.wire.access import permissions

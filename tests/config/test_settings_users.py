@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.config.settings import DEFAULT_USERS, Settings, load, users_of
+from fogactors.config.settings import Settings, load, users_of
+from fogactors.config.tables import DEFAULT_USERS
 from fogactors.errors import ConfigError
 from fogactors.wire.access import User
 

@@ -15,7 +15,8 @@ import psutil
 import pytest
 
 from fogactors.cli import main
-from fogactors.config.settings import ProbeSettings, Settings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import ProbeSettings
 from fogactors.core import Events
 from fogactors.demo.job import File, Found, Job, JobRun, Ledger, Row, scan
 from fogactors.demo.work import Digest, Unparsable, compression, digest, tokens

@@ -11,7 +11,8 @@ import yaml
 
 from fogactors.config.check import check
 from fogactors.config.container import OWN_MB
-from fogactors.config.settings import DEFAULT_USERS, load, users_of
+from fogactors.config.settings import load, users_of
+from fogactors.config.tables import DEFAULT_USERS
 from fogactors.wire.access import redis_acl
 from tests.images.conf import IMAGES, rabbitmq_conf
 

@@ -17,7 +17,8 @@ from typing import Any
 
 import anyio
 
-from fogactors.config.settings import BusSettings, NodeSettings, Settings, StoreSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import BusSettings, NodeSettings, StoreSettings
 from fogactors.core import Events
 from fogactors.errors import BusError
 from fogactors.runtime.program import Program

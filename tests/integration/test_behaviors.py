@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from fogactors.bus.base import Delivery, Message
-from fogactors.config.settings import BusSettings
+from fogactors.config.tables import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter, TaskMessage, TaskResult

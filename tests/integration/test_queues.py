@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from fogactors.bus import Message
-from fogactors.config.settings import BusSettings, Settings, StoreSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.ops.queues import Queues, read_queues
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
 from tests.integration.fog import Services, connected

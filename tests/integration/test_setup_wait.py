@@ -8,7 +8,8 @@ from urllib.parse import quote
 import anyio
 import pytest
 
-from fogactors.config.settings import BusSettings, Settings, StoreSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, TopologyMismatch
 from fogactors.runtime.remote import Remote

@@ -11,7 +11,8 @@ import pytest
 import redis
 
 from fogactors.bus import Message
-from fogactors.config.settings import BusSettings, Settings, StoreSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.messages import Heartbeat
 from fogactors.ops.problems import problems_of
 from fogactors.ops.status import read_status

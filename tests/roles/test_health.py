@@ -7,7 +7,8 @@ import anyio
 import pytest
 
 from fogactors.bus.link import RECONNECT
-from fogactors.config.settings import ProbeSettings, Settings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import ProbeSettings
 from fogactors.core import ActorStarted, Events, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused
 from fogactors.observe.probe import probing

@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from fogactors.config.settings import CONSOLE_PORT
+from fogactors.config.tables import CONSOLE_PORT
 from swarm.env import PASSWORDS
 from tests.swarm.hosts import REGISTRY, Engine
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES, ROOT

@@ -14,7 +14,8 @@ from anyio.abc import SocketAttribute, SocketStream
 
 from fogactors.bus import MemoryBroker
 from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import DEFAULT_USERS, Settings, UserSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import DEFAULT_USERS, UserSettings
 from fogactors.core import ActorSystem, Backoff
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.runtime.connect import Embedded

@@ -13,7 +13,8 @@ import pytest
 
 from fogactors.bus import MemoryBroker
 from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import DEFAULT_USERS, Settings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import DEFAULT_USERS
 from fogactors.core import ActorExited, SupervisorSpec, walk
 from fogactors.errors import ConfigError
 from fogactors.roles.sentinel import tree as node_sentinel

@@ -1,0 +1,308 @@
+"""The tables of `actors.toml`.
+
+A class is a table, a field is a key, and its type specifies the valid range. Tables that a lower layer receives whole
+are defined in that layer. The sample `actors.toml` in the repository documents each key.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import Meta
+
+from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
+from fogactors.cluster.config import ClusterConfig, host_name
+from fogactors.errors import ConfigError
+from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
+from fogactors.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.store.schedules import Missed, Overlap, Timing
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.tasks.deadletter import DlqConfig
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.history import HistoryConfig
+from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
+from fogactors.tasks.tiers import DEFAULT_TIERS, Tier
+from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
+from fogactors.wire.topology import CONSUMER_TIMEOUT_S, EVENTS_MAX_LENGTH, ExchangeType, QueueType
+from fogactors.wire.url import MEMORY
+
+CONSOLE_PORT: Final = 8460
+
+Name = Annotated[
+    str,
+    Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
+]
+ServiceName = Annotated[
+    str,
+    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
+]
+ScheduleId = Annotated[
+    str,
+    Meta(pattern=r"^[a-z0-9_-]{1,50}/[A-Za-z0-9_.:@-]{1,100}\Z", description='"<service>/<name>", as in "shop/report"'),
+]
+Entity = Annotated[
+    str,
+    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,126}\Z", description="at most 127 letters, digits and . _ : -"),
+]
+Sha256 = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hexadecimal digits")]
+Secret = Annotated[str, Meta(pattern=r"^(.{12,})?\Z", description="at least 12 characters")]
+PublicUrl = Annotated[
+    str,
+    Meta(
+        pattern=r"^(https?://[a-z0-9.-]+(:\d+)?(/[A-Za-z0-9._~-]+)*/?)?\Z",
+        description="a URL such as https://example.org/fog",
+    ),
+]
+
+
+_EXECUTOR: Final = ExecutorConfig(node="", tier="")
+"""The defaults of the settings that executors use."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSettings:
+    name: Name = ""
+    user: str = ""
+    memory_mb: Annotated[int, Meta(ge=0)] = 0
+
+    def __post_init__(self) -> None:
+        if not self.name:
+            object.__setattr__(self, "name", host_name())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BusSettings:
+    url: str = field(default=MEMORY, repr=False)  # it may have a password
+    management_url: str = field(default="", repr=False)
+    boot_wait_s: Delay = CONNECT_TIMEOUT_S
+    setup_wait_s: Delay = 0.0
+    publish_timeout_s: Seconds = PUBLISH_TIMEOUT_S
+    consumer_timeout_s: Annotated[float, Meta(gt=SETTLE_MARGIN_S, le=YEAR_S)] = CONSUMER_TIMEOUT_S
+    max_body_bytes: Count = MAX_BODY
+
+    @property
+    def max_time_limit_s(self) -> float:
+        """The largest time limit that a task may have."""
+        return longest_s(self.consumer_timeout_s)
+
+    @property
+    def is_embedded(self) -> bool:
+        """Return whether the broker is in this process."""
+        return self.url.startswith("memory:")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreSettings:
+    url: str = field(default=MEMORY, repr=False)  # it may have a password
+    result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
+    result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
+    idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
+    step_ttl_s: Seconds = _EXECUTOR.step_ttl_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TlsSettings:
+    enabled: bool = False
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExecutorSettings:
+    look_ahead: Annotated[int, Meta(ge=1, le=10_000)] = _EXECUTOR.look_ahead
+    help_after_s: Delay = _EXECUTOR.help_after_s
+    drain_s: Seconds = _EXECUTOR.drain_s
+    watchdog_s: Seconds = _EXECUTOR.watchdog_s
+    feed: Literal["each", "off"] = "each"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TasksSettings:
+    modules: tuple[str, ...] = ()
+    service: str = ""
+    time_limit_s: Seconds = _EXECUTOR.time_limit_s
+    recycle_after: Count = RECYCLE_AFTER
+    process_start_s: Seconds = START_TIMEOUT_S
+    unknown_for_s: Delay = _EXECUTOR.unknown_for_s
+    limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = _EXECUTOR.limit_lease_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeSettings:
+    host: str = "127.0.0.1"
+    port: Port = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleSettings:
+    host: str = "127.0.0.1"
+    port: Port = CONSOLE_PORT
+    url: PublicUrl = ""
+    token: Secret = field(default="", repr=False)
+    hide: tuple[str, ...] = ("*password*", "*secret*", "*token*")
+    cert_file: str = ""
+    key_file: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsoleUserSettings:
+    """A person who signs in to the console. Without a password they cannot."""
+
+    name: str
+    role: Literal["viewer", "operator"] = "viewer"
+    password: Secret = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventsSettings:
+    max_length: Count = EVENTS_MAX_LENGTH
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeSettings:
+    """An exchange. `publishers` may write to it, and `subscribers` may bind their own queues to it."""
+
+    name: Entity
+    type: ExchangeType
+    publishers: tuple[str, ...] = ()
+    subscribers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PolicySettings:
+    """Limits of all queues whose names begin with `name`. With 0, an empty text or -1 the broker's own limit counts."""
+
+    name: Entity
+    max_length: Annotated[int, Meta(ge=0)] = 0
+    overflow: Literal["", "drop-head", "reject-publish"] = ""
+    message_ttl_s: Delay = 0.0
+    expires_s: Delay = 0.0
+    dead_letter_exchange: str = ""
+    dead_letter_key: str = ""
+    dead_letter_strategy: Literal["", "at-most-once", "at-least-once"] = ""
+    delivery_limit: Annotated[int, Meta(ge=-1)] = -1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueSettings(PolicySettings):
+    """A queue. The policy with the longest prefix of its name has the limits that the queue does not set.
+
+    `bindings` are `<exchange> <key>`, or the name of a fanout exchange. `priority` makes it a queue for a `TaskQueue`
+    with `declared=True`: one queue for each priority, or one with levels. `retry_to` makes it a delay queue for another
+    one.
+    """
+
+    type: QueueType = "quorum"
+    bindings: tuple[str, ...] = ()
+    priority: Literal["", "bands", "levels"] = ""
+    retry_to: str = ""
+    max_age_s: Annotated[int, Meta(ge=0, le=int(10 * YEAR_S))] = 0
+    readers: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleSettings:
+    """A schedule of a service. `Service.every` describes the keys."""
+
+    name: ScheduleId
+    task: str
+    args: dict[str, Any] | None = None
+    cron: str = ""
+    every_s: Delay = 0.0
+    tz: str = Timing().tz
+    overlap: Overlap = Timing().overlap
+    missed: Missed = Timing().missed
+    missed_within_s: Seconds = Timing().missed_within_s
+    missed_max: Count = Timing().missed_max
+
+    def timing(self) -> Timing:
+        """Return its due times and policies. Raises `ConfigError`."""
+        from fogactors.tasks.schedules.timing import make_timing  # here, because most commands need no cron
+
+        if bool(self.cron) == bool(self.every_s):
+            raise ConfigError("give either cron or every_s")
+        options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
+        return make_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UserSettings:
+    """A user of the broker and of Redis. `fogactors.wire.access` derives its permissions from its roles.
+
+    Without `login` it has the name of its table. Without a password it does not exist; `password_sha256` is enough to
+    make Redis' ACL file.
+    """
+
+    name: str
+    roles: tuple[str, ...]
+    tiers: tuple[str, ...] = ()
+    services: tuple[ServiceName, ...] = ()
+    login: Name = ""
+    password: str = field(default="", repr=False)
+    password_sha256: Sha256 = field(default="", repr=False)
+
+    @property
+    def login_name(self) -> str:
+        return self.login or self.name
+
+
+DEFAULT_USERS: Final = (
+    UserSettings(name="admin", roles=("admin",)),
+    UserSettings(name="operator", roles=("operator",)),
+    UserSettings(name="sentinel", roles=("node-sentinel",)),
+    UserSettings(name="worker1", roles=("tier-executor",), tiers=("light",)),
+    UserSettings(name="worker2", roles=("tier-executor",), tiers=("medium",)),
+    UserSettings(name="worker3", roles=("tier-executor",), tiers=("heavy",)),
+    UserSettings(name="reaper", roles=("dlq-reaper",)),
+    UserSettings(name="metrics", roles=("metrics-sink",)),
+    UserSettings(name="submitter", roles=("submitter",)),
+    UserSettings(name="redis", roles=("redis-admin",)),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpSettings:
+    password: Secret = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShutdownSettings:
+    budget_s: Seconds = 30.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogSettings:
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    format: Literal["auto", "text", "json"] = "auto"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tables:
+    """All tables, in the order of the sample file."""
+
+    node: NodeSettings = field(default_factory=NodeSettings)
+    bus: BusSettings = BusSettings()
+    store: StoreSettings = StoreSettings()
+    tls: TlsSettings = TlsSettings()
+    tiers: tuple[Tier, ...] = DEFAULT_TIERS
+    executor: ExecutorSettings = ExecutorSettings()
+    tasks: TasksSettings = TasksSettings()
+    heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
+    probe: ProbeSettings = ProbeSettings()
+    metrics: MetricsConfig = field(default_factory=MetricsConfig)
+    history: HistoryConfig = field(default_factory=HistoryConfig)
+    up: UpSettings = UpSettings()
+    console: ConsoleSettings = ConsoleSettings()
+    console_users: tuple[ConsoleUserSettings, ...] = ()
+    cluster: ClusterConfig = field(default_factory=ClusterConfig)
+    dlq: DlqConfig = field(default_factory=DlqConfig)
+    events: EventsSettings = EventsSettings()
+    exchanges: tuple[ExchangeSettings, ...] = ()
+    queues: tuple[QueueSettings, ...] = ()
+    policies: tuple[PolicySettings, ...] = ()
+    schedules: tuple[ScheduleSettings, ...] = ()
+    users: tuple[UserSettings, ...] = DEFAULT_USERS
+    shutdown: ShutdownSettings = ShutdownSettings()
+    log: LogSettings = LogSettings()
