@@ -52,6 +52,7 @@ from fogactors.service.service import Service, connecting_by_themselves, find_se
 from fogactors.store.schedules import service_of
 from fogactors.tasks.task import default_registry
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.wire import Topology
 
 Sync = Literal["full", "normal"]
 
@@ -336,7 +337,7 @@ async def _declare(program: Program, service: Service) -> None:
     try:
         with suppress(BusError):  # its executors do the same, as soon as they can
             await bus.open(timeout=1.0)
-            await bus.declare(service.routes(program.settings).topology)
+            await bus.declare(service.routes(program.settings).topology or Topology())
     finally:
         with anyio.move_on_after(1.0, shield=True):
             await bus.close()

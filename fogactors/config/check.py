@@ -16,8 +16,8 @@ from fogactors.config.load import env_name
 from fogactors.config.obsolete import RENAMED
 from fogactors.config.settings import Settings, conflicts
 from fogactors.errors import FogError
-from fogactors.roles.base import DRAIN_MARGIN_S
 from fogactors.service.service import Service
+from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import too_long

@@ -12,7 +12,7 @@ success at once. So an actor that fails (somebody deleted its queue) affects non
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from types import TracebackType
@@ -44,9 +44,12 @@ from fogactors.errors import (
     ConfigError,
     MessageTooLarge,
     StartFailed,
+    TopologyMismatch,
 )
 from fogactors.tasks.event_log import Log
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.timings import Timings
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login
 
@@ -134,18 +137,21 @@ class Session:
             raise MessageTooLarge(f"{text}; publish a reference to the data instead", unsent=message)
         await self.bus.publish(exchange, key, message, mandatory=mandatory, timeout=timeout)
 
-    async def prepare(self, topology: Topology, queues: Iterable[str]) -> str:
-        """Declare a topology. Where this user may not, return which of the queues are missing, or an empty text.
+    async def ensure_queues(self, routes: TaskRoutes) -> None:
+        """Declare the queues of a service or task queue if possible, and otherwise check that they exist.
 
         Raises:
-            BusError: the broker does not answer, or has other queues of these names.
+            TopologyMismatch: A queue is missing or has another type.
+            BusUnavailable: The broker did not reply.
         """
-        try:
-            await self.bus.declare(topology)
-        except AccessRefused:  # submitters may not declare queues: they could read them then
-            if missing := await self.bus.check(Topology(queues=tuple(map(Queue, queues)))):
-                return f"{'; '.join(missing)}; user {self.user} may not make it; start a worker first"
-        return ""
+        fix = "declare it in actors.toml and run `fogactors topology apply`"
+        if (topology := routes.topology) is not None:
+            with suppress(AccessRefused):  # Submitters lack this permission, because it implies read access.
+                await self.bus.declare(topology)
+                return
+            fix = f"user {self.user} may not create it; start a worker first"
+        if missing := await self.bus.check(Topology(queues=tuple(map(Queue, routes.queues)))):
+            raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}")
 
     async def start(self, child: ChildSpec, *, timeout: float = 10.0) -> Ref[Any]:
         """Start an actor that uses the connection, and is started again with it. Return its ref, which stays valid.

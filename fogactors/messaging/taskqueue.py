@@ -44,7 +44,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.messaging import compat, work
+from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
 from fogactors.store.connect import NO_STORE, Storeless, close_store, make_store
 from fogactors.store.memory import MemoryStore
@@ -56,11 +56,22 @@ from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.context import ProgressReporter, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
-from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
-from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES, Exchange, Queue, Topology
+from fogactors.tasks.tiers import Tier
+from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.times import DRAIN_S
+from fogactors.tasks.times import TIME_LIMIT_S
+from fogactors.tasks.times import UNKNOWN_FOR_S
+from fogactors.tasks.times import longest_s
+from fogactors.tasks.worker import EXECUTOR
+from fogactors.tasks.worker import build_worker
+from fogactors.wire.topology import CONSUMER_TIMEOUT_S
+from fogactors.wire.topology import Exchange
+from fogactors.wire.topology import TASK_QUEUES
+from fogactors.wire.topology import Topology
 from fogactors.wire.url import MEMORY
-from fogactors.wire.work import priority_of, work_topology
+from fogactors.wire.work import priority_of
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -73,7 +84,6 @@ LEVELS_SINCE: Final = (4, 3)
 MAX_RETRIES: Final = 1_000_000
 TYPE_LIMIT: Final = 200
 """Bytes. A task's type is the end of a routing key."""
-WORKER: Final = "worker"
 CONTROL: Final = "control"
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
@@ -196,7 +206,7 @@ class TaskQueue(Connected, TaskQueueOptions):
                 raise ConfigError(f"{name}: {what} must be a number of seconds above 0, not {seconds}")
         if self.store is None and is_embedded:
             self.store = self.url
-        self._routes = work.WorkRoutes(name, self.exchange, self.declared, self.priority == "levels")
+        self._routes = TaskRoutes((name,), name, self.exchange, self.declared, self.priority == "levels")
         self._handlers = Handlers(name, longest_s(self.consumer_timeout_s))
         self._works = False
         self._drain_s = 0.0
@@ -217,13 +227,12 @@ class TaskQueue(Connected, TaskQueueOptions):
         submitter = Submitter(
             session.bus,
             self._store,
-            work.tiers_for("light", 1),
+            _single_tier("light", 1),
             publish_timeout_s=self.publish_timeout_s,
             max_time_limit_s=longest_s(self.consumer_timeout_s),
             idempotency_ttl_s=self.idempotency_ttl_s,
             result_ttl_s=self.result_ttl_s,
             routes=self._routes,
-            scope=self.name,
             history=self._has_history,
             max_body=self.max_body,
         )
@@ -241,21 +250,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             raise ConfigError(
                 f"{self.name}: priority='levels' needs RabbitMQ 4.3, and this is {found[0]}.{found[1]}; use 'bands'"
             )
-        if self._topology is not None:
-            if missing := await session.prepare(self._topology, self._queues):
-                raise TopologyMismatch(f"{self.name}: {missing}")
-        elif found := await session.bus.check(Topology(queues=tuple(map(Queue, self._queues)))):
-            hint = "declare it in actors.toml and run `fogactors topology apply`"
-            raise TopologyMismatch(f"{self.name}: {'; '.join(found)}; {hint}")
-
-    @property
-    def _queues(self) -> list[str]:
-        return [self._routes.of(each, "").queue for each in self._routes.priorities]
-
-    @property
-    def _topology(self) -> Topology | None:
-        """Return what is declared here; `None` for a queue that is part of the system's topology."""
-        return None if self.declared else work_topology(self.name, self.exchange, levels=self._routes.levels)
+        await session.ensure_queues(self._routes)
 
     @property
     def submitter(self) -> Submitter:
@@ -345,7 +340,7 @@ class TaskQueue(Connected, TaskQueueOptions):
     async def size(self) -> int:
         """Return how many tasks wait, without delayed ones and those that a worker has fetched. Raises
         `BusUnavailable`."""
-        return sum([(await self.session.bus.inspect(queue)).ready for queue in self._queues])
+        return sum([(await self.session.bus.inspect(queue)).ready for queue in self._routes.queues])
 
     # -- working
 
@@ -420,15 +415,16 @@ class TaskQueue(Connected, TaskQueueOptions):
             consumer_timeout_s=self.consumer_timeout_s,
             now=self._store.clock.now,
             routes=self._routes,
-            topology=self._topology,
             feed=False,
             history=self._has_history,
         )
-        worker = work.executor(WORKER, session.bus, self._store, self._handlers, config, concurrency)
-        control = work.listener(session.bus, self.source, f"task-queue-{self.name}", session.ref(WORKER))
+        role, tiers = f"task-queue-{self.name}", _single_tier(self.name, concurrency)
+        executor, control = build_worker(
+            role, config, session.bus, self._store, self._handlers, tiers, ref=session.ref(EXECUTOR)
+        )
         self._works, self._drain_s = True, drain_s
         try:
-            for child in (control, worker):  # in this order, so that each running task can be found and cancelled
+            for child in (control, executor):  # in this order, so that each running task can be found and cancelled
                 await session.start(child, timeout=self.connect_timeout_s)
         except BaseException:
             with anyio.move_on_after(UNDO_S + drain_s, shield=True):
@@ -440,7 +436,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         does not work."""
         if self._works and self._session is not None:
             try:  # `control` last: tasks can be found and cancelled while the worker drains
-                await self._remove(WORKER)
+                await self._remove(EXECUTOR)
             finally:
                 await self._remove(CONTROL)
         self._works = False  # not earlier, so that a stop that was cancelled can be repeated
@@ -459,6 +455,10 @@ class TaskQueue(Connected, TaskQueueOptions):
             await self.start(concurrency=concurrency, prefetch=prefetch, drain_s=drain_s)
             await stopped.wait()
             await self.stop()
+
+
+def _single_tier(name: str, slots: int) -> Tiers:
+    return Tiers((Tier(name, float(slots), slots, slots),))
 
 
 def check_task_type(task_type: str) -> None:

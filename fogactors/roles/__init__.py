@@ -15,6 +15,7 @@ from fogactors.roles.metrics import reporter
 from fogactors.roles.metrics import sink as metrics_sink
 from fogactors.roles.metrics.reports import ALL_ROLES
 from fogactors.roles.sentinel import tree as node_sentinel
+from fogactors.tasks.worker import EXECUTOR
 
 __all__ = ["CONSOLE", "ROLES", "ROOT", "UP", "WORK", "Health", "Role", "RoleContext", "up_tree"]
 
@@ -74,7 +75,7 @@ def up_tree(
     """
     running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
     running += [tier_executor.name_of(tier, service) for service in beside for tier in tiers]
-    executors = tuple(f"{ROOT}/{name}/{tier_executor.EXECUTOR}" for name in running)
+    executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
     context = replace(context, executors=executors, process=_process(names, running, context.service))
     children = (
         *reporter.trees(context, names, tiers if executors else ()),

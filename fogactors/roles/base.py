@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final
@@ -11,12 +11,13 @@ from fogactors.bus.base import Bus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
-from fogactors.messages import Command, Control
-from fogactors.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.messages import Control
+from fogactors.role_config import HeartbeatConfig
+from fogactors.role_config import MetricsConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store.types import Store
-from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
+from fogactors.tasks.commands import ControlActor, control_child
 from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -27,8 +28,6 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import utc_now
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 
-DRAIN_MARGIN_S: Final = 8.0
-"""Seconds for an executor after its drain: to kill unfinished tasks, hand them back, and close its channels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,26 +76,14 @@ class RoleContext:
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None
 
+    async def on_drain(self, _: ControlActor, __: Control) -> None:
+        """Handle the `drain` command."""
+        self.request_stop()
 
-def controlled(
-    context: RoleContext,
-    id: str,  # noqa: A002
-    bus: Bus,
-    *children: ChildSpec,
-    commands: Mapping[Command, CommandHandler] | None = None,
-    on_listening: Callable[[ControlActor], Awaitable[None]] | None = None,
-) -> SupervisorSpec:
-    """Return the tree of a role: its link, its children, and last the actor that receives commands.
 
-    `commands`: those that the role knows beyond `drain`. `on_listening` is called each time that it begins to receive
-    them.
-    """
-
-    async def drain(_: ControlActor, __: Control) -> None:
-        context.request_stop()
-
-    known: dict[Command, CommandHandler] = {"drain": drain, **(commands or {})}
-    return with_link(context, id, bus, *children, control_child(bus, context.node, id, known, on_listening))
+def controlled(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
+    """Return the tree of a role: its link, its children, and last the actor that receives commands."""
+    return with_link(context, id, bus, *children, control_child(bus, context.node, id, {"drain": context.on_drain}))
 
 
 def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002

@@ -29,8 +29,8 @@ from fogactors.journal import Journal
 from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, up_tree
 from fogactors.roles.base import with_link
 from fogactors.roles.health import OK, store_watch
-from fogactors.roles.metrics.reports import MetricsServer, Reports
-from fogactors.roles.tier_executor import EXECUTOR
+from fogactors.roles.metrics.reports import MetricsServer
+from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.tier_executor import tree as executor_tree
 from fogactors.runtime.connect import Embedded, Services, part_for, role_body
 from fogactors.store import Store
@@ -39,11 +39,12 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire import Topology
 
 START_S: Final = 30.0
@@ -77,7 +78,7 @@ class Program:
         stop: anyio.Event | None = None,
         health: Health | None = None,
         needs: tuple[str, ...] = (),
-        service: ServiceRoutes | None = None,
+        service: TaskRoutes | None = None,
         beside: tuple[str, ...] = (),
         journal: Journal | None = None,
         is_reached: bool = False,
@@ -128,7 +129,7 @@ class Program:
                 with anyio.move_on_after(1.0, shield=True):
                     await context.store.close()
 
-    async def add(self, service: ServiceRoutes, registry: Registry) -> None:
+    async def add(self, service: TaskRoutes, registry: Registry) -> None:
         """Run the tasks of another service, too, by executors of its own.
 
         Raises:
@@ -137,16 +138,16 @@ class Program:
         for finding in overlong(self.settings, registry):
             raise ConfigError(finding.text)
         configs = executor_configs(self.settings, self.context.store, service)
-        context = replace(self.context, service=service.service, registry=registry, executor=configs)
+        context = replace(self.context, service=service.name, registry=registry, executor=configs)
         for tier in self.tiers:
             await self.system.ref(ROOT).ask(StartChild(executor_tree(context, tier)), timeout=START_S)
 
-    async def schedule(self, routes: ServiceRoutes, declared: Mapping[str, Definition]) -> None:
+    async def schedule(self, routes: TaskRoutes, declared: Mapping[str, Definition]) -> None:
         """Submit the runs of a service's schedules: the declared ones, and those that are added at run time."""
-        context, settings, name = self.context, self.settings, f"scheduler-{routes.service}"
+        context, settings, name = self.context, self.settings, f"scheduler-{routes.name}"
         bus = context.make_bus(name)
         scheduler = Scheduler(
-            service=routes.service,
+            service=routes.name,
             declared=declared,
             store=context.store,
             client=ScheduleClient(context.store),
@@ -243,7 +244,7 @@ def role_context(
     registry: Registry = default_registry,
     request_stop: Callable[[], None] = lambda: None,
     health: Health | None = None,
-    service: ServiceRoutes | None = None,
+    service: TaskRoutes | None = None,
 ) -> RoleContext:
     """Return what roles are given, from the settings."""
     tasks = settings.tasks
@@ -263,7 +264,7 @@ def role_context(
 
     return RoleContext(
         node=settings.node.name,
-        service=service.service if service else "",
+        service=service.name if service else "",
         tiers=tiers_of(settings),
         registry=registry,
         store=store,
@@ -285,7 +286,7 @@ def role_context(
 
 
 def executor_configs(
-    settings: Settings, store: Store, service: ServiceRoutes | None = None
+    settings: Settings, store: Store, service: TaskRoutes | None = None
 ) -> Callable[[str], ExecutorConfig]:
     """Return a function that makes the configuration of a tier's executor, for the tasks of a service or of none."""
     # A setting and the field that receives it have the same name. `feed` is converted below.
@@ -299,7 +300,6 @@ def executor_configs(
         memory_mb=memory_mb or math.inf,
         now=store.clock.now,
         routes=service,
-        topology=service and service.topology,
         feed=service is None and settings.executor.feed == "each",
         history=settings.history.keep_s > 0,
         **values,

@@ -15,7 +15,7 @@ from fogactors.messages import TaskMessage
 from fogactors.messaging.event import group_queue
 from fogactors.runtime.discovery import find
 from fogactors.store import Store
-from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
@@ -47,7 +47,7 @@ class Fallback:
 
 
 async def report_unfinished(
-    broker: MemoryBroker, store: Store, routes: ServiceRoutes, subscriptions: Iterable[tuple[str, str]]
+    broker: MemoryBroker, store: Store, routes: TaskRoutes, subscriptions: Iterable[tuple[str, str]]
 ) -> None:
     """Log the queued and delayed work of a service that has stopped.
 
@@ -65,4 +65,4 @@ async def report_unfinished(
             counts[f"task {task.name}"] += 1
     if counts:
         work = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
-        _log.warning("service %s has unfinished work that is lost when this process exits: %s", routes.service, work)
+        _log.warning("service %s has unfinished work that is lost when this process exits: %s", routes.name, work)

@@ -60,7 +60,6 @@ from fogactors.errors import (
     ScheduleError,
     StoreUnavailable,
     TaskDefinitionError,
-    TopologyMismatch,
 )
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
@@ -90,7 +89,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.tasks.flows.submit import Submission
     from fogactors.tasks.retry import RetryPolicy
-    from fogactors.tasks.routes import ServiceRoutes
+    from fogactors.tasks.routes import TaskRoutes
     from fogactors.tasks.schedules.manage import ScheduleClient
     from fogactors.tasks.schedules.timing import TimingOptions
     from fogactors.testing import Fog
@@ -639,8 +638,8 @@ class Service:
             serving = await stack.enter_async_context(AsyncExitStack())
             if is_alone:
                 await serving.enter_async_context(self.serving(session))
-            if self.registry.names() and (missing := await session.prepare(routes.topology, routes.queues)):
-                raise TopologyMismatch(f"service {self.name}: {missing}")
+            if self.registry.names():
+                await session.ensure_queues(routes)
             if is_up and not is_hosted and self.registry.names():
                 await _warn_without_worker(session, routes)
             submitter = Submitter(
@@ -652,7 +651,6 @@ class Service:
                 idempotency_ttl_s=settings.store.idempotency_ttl_s,
                 result_ttl_s=settings.store.result_ttl_s,
                 routes=routes,
-                scope=self.name,
                 history=settings.history.keep_s > 0 and not is_alone,
                 max_body=bus.max_body_bytes,
             )
@@ -676,11 +674,11 @@ class Service:
 
     # -- for workers
 
-    def routes(self, settings: Settings) -> ServiceRoutes:
+    def routes(self, settings: Settings) -> TaskRoutes:
         """Return its queues, one for each tier and priority."""
-        from fogactors.tasks.routes import ServiceRoutes
+        from fogactors.tasks.routes import TaskRoutes
 
-        return ServiceRoutes(self.name, tuple(tier.name for tier in settings.tiers))
+        return TaskRoutes(tuple(tier.name for tier in settings.tiers), self.name)
 
     async def start_scheduler(self, program: Program) -> None:
         """Let a worker submit the runs of the service's schedules. Raises `ScheduleError` for an invalid one."""
@@ -899,12 +897,12 @@ async def _wait_open(session: Session) -> None:
         await session.bus.wait_open()
 
 
-async def _warn_without_worker(session: Session, routes: ServiceRoutes) -> None:
+async def _warn_without_worker(session: Session, routes: TaskRoutes) -> None:
     with suppress(BusError):
         for queue in routes.queues:
             if (await session.bus.inspect(queue)).consumers:
                 return
-        _log.warning("service %s has no worker; its tasks stay queued until `fogactors worker` starts", routes.service)
+        _log.warning("service %s has no worker; its tasks stay queued until `fogactors worker` starts", routes.name)
 
 
 def _caller_directory() -> Path:

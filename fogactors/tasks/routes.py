@@ -1,95 +1,70 @@
-"""The exchanges, routing keys and queues of tasks: those of the tiers, and those of one service."""
+"""The exchanges, routing keys and queues of tasks."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from fogactors.messages import PRIORITIES, Priority, TaskMessage
+from fogactors.messages import PRIORITIES, Priority
 from fogactors.wire.topology import TASK_QUEUES, TASKS, Topology, due_queue, task_key, task_queue
 from fogactors.wire.work import work_delay_queue, work_queue, work_topology
 
 
 class Route(NamedTuple):
-    """The way into a queue: a message published to `exchange` with `key` gets into `queue`."""
+    """The path to a queue: a message published to `exchange` with `key` arrives in `queue`."""
 
     exchange: str
     key: str
     queue: str
 
 
-class Routes(Protocol):
-    """The queues of an executor and of its submitters. The methods are pure functions."""
-
-    @property
-    def priorities(self) -> tuple[Priority, ...]:
-        """The priorities that have a queue, the most urgent first."""
-        ...
-
-    def of(self, priority: Priority, tier: str) -> Route:
-        """Return the route of tasks with this priority and tier."""
-        ...
-
-    def retry_routing_key(self, queue: str) -> str:
-        """Return the routing key that brings a message from a delay queue back to `queue`."""
-        ...
-
-    def level(self, task: TaskMessage) -> int | None:
-        """Return the AMQP priority of a task's message; `None`: the broker's default."""
-        ...
-
-
 @dataclass(frozen=True, slots=True)
-class TierRoutes:
-    """The routes to the queues of the tiers. `light` is the name of the lightest tier."""
+class TaskRoutes:
+    """The queues that an executor shares with its submitters, one for each tier and priority.
 
-    light: str
+    Attributes:
+        tiers: The tier names, lightest first.
+        name: The service or task queue. It uses `work.<name>` for the lightest tier and `work.<name>.<tier>` for the
+            others. An empty name selects the system's tier queues, which `@task` uses.
+        exchange: The exchange of the named queues.
+        declared: Whether the named queues are part of the configured topology, without the `work.` prefix.
+        levels: Whether all priorities share one queue, which the broker sorts.
+    """
 
-    @property
-    def priorities(self) -> tuple[Priority, ...]:
-        return PRIORITIES
-
-    def of(self, priority: Priority, tier: str) -> Route:
-        key = task_key(priority, tier, self.light)
-        return Route(TASKS, key, task_queue(priority, tier, self.light))
-
-    def retry_routing_key(self, queue: str) -> str:
-        return due_queue(queue)
-
-    def level(self, task: TaskMessage) -> None:
-        """Return `None`: each priority has its own queue."""
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceRoutes:
-    """The routes of one service: `work.<service>` for the lightest tier, `work.<service>.<tier>` for the others."""
-
-    service: str
     tiers: tuple[str, ...]
+    name: str = ""
+    exchange: str = TASK_QUEUES
+    declared: bool = False
+    levels: bool = False
 
     @property
     def priorities(self) -> tuple[Priority, ...]:
-        return PRIORITIES
+        """The priorities that have a queue, most urgent first."""
+        return ("normal",) if self.levels else PRIORITIES
 
     @property
     def queues(self) -> tuple[str, ...]:
         """The names of all queues except the delay queues."""
-        return tuple(self.of(priority, tier).queue for tier in self.tiers for priority in PRIORITIES)
+        return tuple(self.of(priority, tier).queue for tier in self.tiers for priority in self.priorities)
 
     @property
-    def topology(self) -> Topology:
-        """The queues and bindings. The first worker or submitter declares them."""
-        return sum((work_topology(self._name(tier)) for tier in self.tiers), Topology())
+    def topology(self) -> Topology | None:
+        """The queues and bindings to declare on first use, or `None` if `fogactors topology apply` declares them."""
+        if self.declared or not self.name:
+            return None
+        parts = (work_topology(self._base_name(tier), self.exchange, levels=self.levels) for tier in self.tiers)
+        return sum(parts, Topology())
 
     def of(self, priority: Priority, tier: str) -> Route:
-        queue = work_queue(self._name(tier), priority)
-        return Route(TASK_QUEUES, queue, queue)
+        """Return the route of tasks with this priority and tier."""
+        if not self.name:
+            return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
+        queue = work_queue(self._base_name(tier), "normal" if self.levels else priority, declared=self.declared)
+        return Route(self.exchange, queue, queue)
 
     def retry_routing_key(self, queue: str) -> str:
-        return work_delay_queue(queue)
+        """Return the routing key that returns a delayed message to `queue`."""
+        return work_delay_queue(queue) if self.name else due_queue(queue)
 
-    def level(self, task: TaskMessage) -> None:
-        """Return `None`: each priority has its own queue."""
-
-    def _name(self, tier: str) -> str:
-        return self.service if tier == self.tiers[0] else f"{self.service}.{tier}"
+    def _base_name(self, tier: str) -> str:
+        return f"{self.name}.{tier}" if tier in self.tiers[1:] else self.name

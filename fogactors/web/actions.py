@@ -22,7 +22,7 @@ from fogactors.ops.queues import set_paused
 from fogactors.runtime.program import tiers_of
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
-from fogactors.tasks.routes import ServiceRoutes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import ENDS, FAILURES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
@@ -313,7 +313,7 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
         monitor.bus,
         monitor.store,
         tiers,
-        routes=ServiceRoutes(task.service, tiers.names) if task.service else None,
+        routes=TaskRoutes(tiers.names, task.service),
         max_time_limit_s=settings.bus.max_time_limit_s,
         max_body=settings.bus.max_body_bytes,
         history=settings.history.keep_s > 0,

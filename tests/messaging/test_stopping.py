@@ -14,7 +14,7 @@ import pytest
 from fogactors.core import ActorExited, Events
 from fogactors.errors import AskTimeout, BusUnavailable, CallLost, CallTimeout, NoSuchService, QueueMissing
 from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
-from fogactors.messaging.taskqueue import WORKER
+from fogactors.tasks.worker import EXECUTOR
 from fogactors.testing import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import Topology
@@ -85,7 +85,7 @@ async def test_a_worker_stops_while_the_connection_is_lost(open_backend: OpenBac
         with anyio.fail_after(DEADLINE_S - 1):
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(queue.stop)
-                await eventually(lambda: is_stopping(queue.session, WORKER), "it drains")
+                await eventually(lambda: is_stopping(queue.session, EXECUTOR), "it drains")
                 backend.cut()
                 await recorder.wait_for(ActorExited, where=lambda each: each.path.endswith("/link"))
             await queue.submit("t", 2)

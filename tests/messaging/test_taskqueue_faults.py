@@ -151,7 +151,7 @@ async def test_a_task_that_crashes_its_worker_is_a_dead_letter_and_its_neighbour
         async def handle(task: QueueTask[Any]) -> None:
             if task.data == "poison":
                 runs.add(task.task_id)
-                queue.session.ref("worker").kill()
+                queue.session.ref("executor").kill()
                 await anyio.sleep_forever()
             got.add(task.data)
 

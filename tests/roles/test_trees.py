@@ -10,7 +10,7 @@ from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff
 from fogactors.errors import BusUnavailable, NoTierFits, StartFailed
 from fogactors.role_config import MetricsConfig
 from fogactors.roles import ROLES, up_tree
-from fogactors.roles.base import DRAIN_MARGIN_S
+from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.testing import EventRecorder
 from tests.tasks.harness import fog
 

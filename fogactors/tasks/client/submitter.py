@@ -40,7 +40,7 @@ from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.retry import step_for
-from fogactors.tasks.routes import Routes, TierRoutes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
@@ -77,8 +77,7 @@ class Submitter:
         idempotency_ttl_s: how long an idempotency key belongs to its task, in seconds.
         result_ttl_s: how long the result of a cancelled task is kept, in seconds.
         now: returns the time of day; by default that of the store.
-        routes: the queues of the tasks; by default those of the tiers.
-        scope: separates the idempotency keys of submitters with different scopes.
+        routes: the queues of the tasks; by default those of the tiers. Their name scopes the idempotency keys.
         max_body: the largest size of a task in bytes, if it is less than the bus allows.
         history: whether to write to the history that a task is queued.
         timings: internal timeouts and intervals, for tests.
@@ -95,8 +94,7 @@ class Submitter:
         idempotency_ttl_s: float = IDEMPOTENCY_TTL_S,
         result_ttl_s: float = RESULT_TTL_S,
         now: Callable[[], datetime] | None = None,
-        routes: Routes | None = None,
-        scope: str = "",
+        routes: TaskRoutes | None = None,
         max_body: int | None = None,
         history: bool = False,
         timings: Timings = DEFAULT_TIMINGS,
@@ -106,14 +104,14 @@ class Submitter:
         self._store = store
         self._timings = timings
         self._tiers = tiers
-        self._routes = routes or TierRoutes(tiers.lightest.name)
+        self._routes = routes or TaskRoutes(tiers.names)
         self._route = lru_cache(self._routes.of)
         self._publish_timeout_s = publish_timeout_s
         self._max_time_limit_s = max_time_limit_s
         self._now = now or store.clock.now
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
-        self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, scope, timings)
+        self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._number = itertools.count(1)
@@ -446,7 +444,7 @@ class Submitter:
 
     async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
         exchange, key, queue = self._route(task.priority, task.tier)
-        level = self._routes.level(task)
+        level = task.level if self._routes.levels else None
         rest_s = task.wait_s or 0.0
         if rest_s >= RETRY_STEPS_S[0]:
             # Without an AMQP priority: a queue only expires the message at its head, and priorities change the order.

@@ -77,7 +77,7 @@ from fogactors.tasks.requests import (
     Resume,
 )
 from fogactors.tasks.retry import MIN_STEP_S
-from fogactors.tasks.routes import TierRoutes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import TaskSlot, current
 from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.task import Limit, Registry
@@ -150,7 +150,7 @@ class TierExecutor(Actor[Any]):
 
     async def on_start(self) -> None:
         config, now, emit = self._config, self.ctx.now, self.ctx.emit
-        routes = config.routes or TierRoutes(self._tiers.lightest.name)
+        routes = config.routes or TaskRoutes(self._tiers.names)
         self._steps = StepStore(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
         current_store.set(self._steps)  # before `Jobs` copies the context
         self._jobs = Jobs(self.ctx.mailbox.put_system)
@@ -174,7 +174,6 @@ class TierExecutor(Actor[Any]):
             tell=self._tell,
             wanted=lambda: self._bus.is_open and self._refuses is None,
             routes=routes,
-            topology=config.topology,
             clock=now,
         )
         self._intake.paused = self._pause_state.queues

@@ -6,16 +6,25 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Final
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.store.steps import STEP_TTL_S
 from fogactors.store.types import RESULT_TTL_S
-from fogactors.tasks.routes import Routes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, utc_now
-from fogactors.timings import DEFAULT_TIMINGS, Timings
-from fogactors.wire.topology import CONSUMER_TIMEOUT_S, Topology
+from fogactors.tasks.times import DRAIN_S
+from fogactors.tasks.times import SETTLE_MARGIN_S
+from fogactors.tasks.times import TIME_LIMIT_S
+from fogactors.tasks.times import UNKNOWN_FOR_S
+from fogactors.tasks.times import utc_now
+from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.timings import Timings
+from fogactors.wire.topology import CONSUMER_TIMEOUT_S
+
+DRAIN_MARGIN_S: Final = 8.0
+"""Seconds that an executor has after its drain to kill and requeue unfinished tasks and to close its channels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,10 +68,8 @@ class ExecutorConfig:
     """Time that the broker lets a consumer hold an unsettled message."""
     now: Callable[[], datetime] = utc_now
     """The time of day. A test may replace it, together with the clock of its submitters."""
-    routes: Routes | None = None
+    routes: TaskRoutes | None = None
     """The queues to consume and to republish to; by default those of the tiers."""
-    topology: Topology | None = None
-    """Queues that this executor declares before it consumes."""
     feed: bool = True
     """Whether results are also published to `results.success` and `results.failed`."""
     history: bool = False

@@ -14,9 +14,8 @@ from msgspec import Struct
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.errors import BusError, QueueMissing
 from fogactors.tasks.executor.policy import Source
-from fogactors.tasks.routes import Routes, TierRoutes
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
-from fogactors.wire.topology import Topology
 
 OWN_PRIORITY: Final = 10
 HELP_PRIORITY: Final = 0
@@ -89,7 +88,6 @@ class Intake:
         tell: gets the messages above.
         wanted: returns whether the executor accepts tasks.
         routes: the queues; by default those of the tiers.
-        topology: queues to declare before the first subscription.
         clock: the event loop's clock.
 
     Attributes:
@@ -108,8 +106,7 @@ class Intake:
         deliver: Callable[[QueueSubscription, Delivery], None],
         tell: Callable[[SubscriptionLost | SubscribeFailed], None],
         wanted: Callable[[], bool] = lambda: True,
-        routes: Routes | None = None,
-        topology: Topology | None = None,
+        routes: TaskRoutes | None = None,
         clock: Callable[[], float] = anyio.current_time,
     ) -> None:
         self._bus = bus
@@ -121,8 +118,8 @@ class Intake:
         self.generation = 0
         self.paused: frozenset[str] = frozenset()
         self._open: list[QueueSubscription] = []
-        routes = routes or TierRoutes(tiers.lightest.name)
-        self._topology = topology
+        routes = routes or TaskRoutes(tiers.names)
+        self._topology = routes.topology
         self._declaring = anyio.Lock()
         self._is_declared = False
         self._expected_until: dict[Source, float] = {}

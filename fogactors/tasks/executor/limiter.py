@@ -30,7 +30,6 @@ from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import HeldTask, event_fields
 from fogactors.tasks.retry import MIN_STEP_S
-from fogactors.tasks.routes import ServiceRoutes
 from fogactors.tasks.task import Limit
 
 T = TypeVar("T")
@@ -115,7 +114,7 @@ class Limiter:
         self._wake = wake
         self._stop = stop
         self._loop = asyncio.get_running_loop()
-        self._service = config.routes.service if isinstance(config.routes, ServiceRoutes) else ""
+        self._service = config.routes.name if config.routes else ""
         self._channel = f"fog:limit:{self._service}"
         self._requests: dict[HeldTask, _Request] = {}
         self._waiting: dict[str, _Waiting] = {}

@@ -1,0 +1,74 @@
+"""The worker behind `@task`, `Service` and `TaskQueue`: an executor and the actor that receives its commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from fogactors.bus.base import Bus
+from fogactors.core import ChildSpec, Ref
+from fogactors.messages import Command
+from fogactors.store.types import Store
+from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
+from fogactors.tasks.executor.actor import TierExecutor
+from fogactors.tasks.executor.budget import MemoryBudget
+from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
+from fogactors.tasks.process.pool import ProcessPool
+from fogactors.tasks.requests import Cancel, Inspect, PauseState, Refresh, GetStatus
+from fogactors.tasks.task import Registry
+from fogactors.tasks.tiers import Tiers
+
+EXECUTOR: Final = "executor"
+"""The child ID of a worker's executor."""
+
+
+def build_worker(
+    role: str,
+    config: ExecutorConfig,
+    bus: Bus,
+    store: Store,
+    registry: Registry,
+    tiers: Tiers,
+    *,
+    make_pool: Callable[[int], ProcessPool] = ProcessPool,
+    memory: MemoryBudget | None = None,
+    commands: Mapping[Command, CommandHandler] | None = None,
+    ref: Ref[Any] | None = None,
+) -> tuple[ChildSpec, ChildSpec]:
+    """Return the specs of an executor and its control actor.
+
+    Args:
+        role: The name by which commands address the worker.
+        config: The executor's tier, routes and limits.
+        bus: The connection that both actors use.
+        store: The store client.
+        registry: The tasks to run.
+        tiers: All tiers, including those that this worker does not serve.
+        make_pool: Creates a process pool of the given size.
+        memory: The memory budget shared with other executors in this process.
+        commands: Handlers for additional commands.
+        ref: The executor's ref, if the two actors have different supervisors.
+
+    Raises:
+        NoTierFits: The configured tier does not exist.
+    """
+
+    async def ask(control: ControlActor, request: object) -> Any:
+        return await (ref or control.ctx.sibling(EXECUTOR)).ask(request)
+
+    handlers: dict[Command, CommandHandler] = {
+        "cancel": lambda control, command: ask(control, Cancel(command.task_id or "")),
+        "where": lambda control, command: ask(control, GetStatus(command.task_id or "")),
+        "refresh": lambda control, _: ask(control, Refresh()),
+        "inspect": lambda control, _: ask(control, Inspect()),
+        **(commands or {}),
+    }
+    # The broker may deliver this many tasks at once. A smaller pool would delay small tasks that fit the tier.
+    pool = partial(make_pool, 3 * (config.prefetch(tiers) + len(tiers.smaller_than(config.tier))))
+    factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), memory)
+    return (
+        ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),
+        # A task may be cancelled after the executor has read the store and before the control actor has subscribed.
+        control_child(bus, config.node, role, handlers, lambda control: ask(control, Refresh())),
+    )
