@@ -11,6 +11,7 @@ import anyio
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
+from fogactors.bus.connect import close_bus
 from fogactors.core import Actor, Backoff, ChildSpec, Exit, StopRequested
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
@@ -18,7 +19,6 @@ RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
 """Faster than other restarts: an attempt on a closed port is cheap, and a long delay would extend the outage."""
 
 OPEN_TIMEOUT_S: Final = 10.0
-CLOSE_TIMEOUT_S: Final = 3.0
 LOOK_S: Final = 1.0
 """How often it looks for an alarm."""
 
@@ -103,5 +103,4 @@ class BusLink(Actor[Any]):
         self.ctx.emit(BusBlocked(at=datetime.now(UTC), path=self.ctx.path, blocked=blocked))
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
-            await self._bus.close()
+        await close_bus(self._bus)

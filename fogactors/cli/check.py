@@ -8,9 +8,8 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from fogactors.bus import MemoryBroker
-from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line, remote_settings
-from fogactors.cli.control import NodeOption, WaitOption, print_replies
+from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
+from fogactors.cli.control import NodeOption, WaitOption, ask_roles, print_replies
 from fogactors.config.check import check as find
 from fogactors.config.check import unrunnable
 from fogactors.config.load import SECRET_KEYS, masked
@@ -19,10 +18,10 @@ from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.observe.trees import tree_live, tree_spec
 from fogactors.roles import ROLES, UP, up_tree
-from fogactors.runtime.connect import Embedded
-from fogactors.runtime.program import role_context, tiers_of
-from fogactors.runtime.reach import ANSWER_S, command_roles
+from fogactors.runtime.connect import connect, tiers_of
+from fogactors.runtime.program import role_context
 from fogactors.service.service import find_service
+from fogactors.tasks.commands import ANSWER_S
 from fogactors.text import printable
 
 EXIT_CONFIG = 2
@@ -71,31 +70,31 @@ def check(
     raise typer.Exit(EXIT_CONFIG if failed else 0)
 
 
-def tree(
+@in_loop
+async def tree(
     role: Annotated[str | None, typer.Argument(metavar="[ROLE]", help="Only this role's trees.")] = None,
     live: Annotated[bool, typer.Option("--live", help="Ask the running processes for state and restarts.")] = False,
     node: NodeOption = None,
     wait: WaitOption = ANSWER_S,
     json: Json = False,
-) -> None:
+) -> int:
     """Print the supervision tree: strategies, restarts and time limits, or the live state."""
     if role is not None and role not in ROLES:
         raise ConfigError(f"there is no role {role!r}; the roles are: {', '.join(ROLES)}")
     if live:
-        _live(node, role, wait, json)
-    # The tree is only printed, so neither the broker nor Redis is needed.
-    context = role_context(load_settings(), Embedded(MemoryBroker()))
-    names = UP if role is None else (role,)
-    spec = up_tree(context, names, context.tiers.names)
+        return await _live(node, role, wait, json)
+    async with connect(load_settings(), "tree") as clients:  # The tree is not started, so no connection is opened.
+        context = role_context(clients)
+        spec = up_tree(context, UP if role is None else (role,), context.tiers.names)
     if json:
         print_json(_as_data(spec))
     else:
         make_console().print(tree_spec((spec,)))
+    return 0
 
 
-@in_loop
 async def _live(node: str | None, role: str | None, wait: float, json: bool) -> int:
-    replies = await command_roles(remote_settings(), "tree", node=node, role=role, wait_s=wait)
+    replies = await ask_roles("tree", node, role, wait)
     if json or not replies:
         print_replies(replies, json=json)
     # Each role of a process answers with the tree of the whole process.

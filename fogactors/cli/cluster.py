@@ -21,7 +21,7 @@ from fogactors.cluster.server import environment
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, StoreError
 from fogactors.roles.sentinel.former import blank_lease
-from fogactors.runtime.reach import open_store
+from fogactors.runtime.connect import connect
 
 EXIT_REFUSED: Final = 1
 DONE_S: Final = 600.0
@@ -90,7 +90,8 @@ async def _look(settings: Settings, config: ClusterConfig, data: DataDir, given_
         members = frozenset[str]()
     peers = await look_at(ctl, config.peers, config.epmd_port)
     try:
-        async with open_store(settings, "recover") as store:
+        async with connect(settings, "recover") as clients:
+            store = await clients.open_store()
             blank = {peer.name for peer in peers if await store.holder(blank_lease(peer.name)) == peer.name}
     except StoreError:  # Redis may be lost as well; then --lost says it
         blank = set[str]()

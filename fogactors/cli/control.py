@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from functools import cache
 from typing import Annotated, Final
 
 import anyio
@@ -11,9 +15,9 @@ from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_s
 from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, make_console
-from fogactors.runtime.reach import ANSWER_S, command_roles, open_bus, open_store, tracking
+from fogactors.runtime.connect import connect
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
-from fogactors.tasks.commands import CommandClient
+from fogactors.tasks.commands import ANSWER_S, CommandClient
 
 EXIT_NOBODY: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
@@ -73,11 +77,14 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
 
     if executors:
         raise ConfigError("a queue is paused for all executors; give --queue without --node and --role")
-    settings, done = remote_settings(), "paused" if paused else "resumed"
-    names = [each.name for each in (await read_queues(settings, patterns)).queues if each.has_tasks]
-    if not names:
-        raise ConfigError(f"there is no task queue {' or '.join(patterns)}; `fogactors queues --all` lists the queues")
-    async with open_store(settings, "pause") as store, open_bus(settings, "pause") as bus:
+    done = "paused" if paused else "resumed"
+    async with connect(remote_settings(), "pause") as clients:
+        names = [each.name for each in (await read_queues(clients, patterns)).queues if each.has_tasks]
+        if not names:
+            raise ConfigError(
+                f"there is no task queue {' or '.join(patterns)}; `fogactors queues --all` lists the queues"
+            )
+        store, bus = await clients.open_store(), await clients.open_bus()
         await set_paused(store, CommandClient(bus), names, paused=paused)
     if json:
         print_json({done: names})
@@ -98,9 +105,15 @@ def drain(
 
 @in_loop
 async def _command(command: Command, node: str | None, role: str | None, wait: float, json: bool) -> int:
-    replies = await command_roles(remote_settings(), command, node=node, role=role, wait_s=wait)
+    replies = await ask_roles(command, node, role, wait)
     print_replies(replies, json=json)
     return 0 if replies else EXIT_NOBODY
+
+
+async def ask_roles(command: Command, node: str | None, role: str | None, wait_s: float) -> list[ControlReply]:
+    """Send a command to the running roles and return their replies. See `CommandClient.ask`."""
+    async with connect(remote_settings(), "command") as clients:
+        return await CommandClient(await clients.open_bus()).ask(command, node=node, role=role, wait_s=wait_s)
 
 
 def print_replies(replies: list[ControlReply], *, json: bool) -> None:
@@ -118,6 +131,15 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
 
 
 # -- tasks
+
+
+@asynccontextmanager
+async def _tracker() -> AsyncGenerator[Tracker]:
+    """Provide a tracker that connects to the broker only when the store cannot handle a request alone."""
+    async with connect(remote_settings(), "command") as clients:
+        # All requests share one connection attempt, so an unreachable broker costs only one timeout.
+        open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))
+        yield Tracker(clients.bus, clients.store, result_ttl_s=clients.settings.store.result_ttl_s, open_bus=open_bus)
 
 
 @in_loop
@@ -139,7 +161,7 @@ async def cancel(
             except (BusError, StoreError) as error:  # the other tasks are cancelled all the same
                 errors.append(error)
 
-    async with tracking(remote_settings()) as tracker, anyio.create_task_group() as tasks:
+    async with _tracker() as tracker, anyio.create_task_group() as tasks:
         for id_ in dict.fromkeys(ids):
             tasks.start_soon(cancel_one, tracker, id_)
     results = [found[id_] for id_ in dict.fromkeys(ids) if id_ in found]
@@ -166,7 +188,7 @@ async def where(
     json: Json = False,
 ) -> int:
     """Show a task's state: finished, running (where, since when), queued or unknown."""
-    async with tracking(remote_settings()) as tracker:
+    async with _tracker() as tracker:
         found = await tracker.where(id)
     if json:
         print_json(found)

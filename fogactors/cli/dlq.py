@@ -40,8 +40,7 @@ from fogactors.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
 from fogactors.runtime import boot
 from fogactors.runtime.boot import Stopping
-from fogactors.runtime.connect import role_body
-from fogactors.runtime.reach import open_bus, open_store
+from fogactors.runtime.connect import connect
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import Store
 from fogactors.tasks.task import default_registry
@@ -95,14 +94,14 @@ async def list_(
     Warns when no dlq-reaper keeps the list up to date."""
     chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     settings = remote_settings()
-    async with open_store(settings, "dlq") as store:
+    async with connect(settings, "dlq") as clients:
+        store = await clients.open_store()
         found = await _print_found(store, chosen, json)
         if not found and not json:
             say("no dead letters here")
         try:
             with anyio.fail_after(LAG_S):
-                async with open_bus(settings, "dlq") as bus:
-                    await _warn_of_lag(Operator(bus, store))
+                await _warn_of_lag(Operator(await clients.open_bus(), store))
         except (BusError, TimeoutError) as error:  # the list is printed, but may lack the newest letters
             say(f"cannot ask the broker whether dlq-reaper brings this list up to date: {str(error) or 'no answer'}")
     return 0
@@ -308,7 +307,8 @@ async def _operator(
     settings: Settings, *, tell: Callable[[str], None] = say, **options: Any
 ) -> AsyncGenerator[Operator]:
     """Connect to the broker and Redis. `options` are those of `Operator`."""
-    async with open_store(settings, "dlq") as store, open_bus(settings, "dlq", role_body(settings)) as bus:
+    async with connect(settings, "dlq") as clients:
+        store, bus = await clients.open_store(), await clients.open_bus()
         yield Operator(bus, store, publish_timeout_s=settings.bus.publish_timeout_s, tell=tell, **options)
 
 
@@ -339,7 +339,8 @@ async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes]
 
 
 async def _rehearse(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
-    async with open_store(settings, "dlq") as store:
+    async with connect(settings, "dlq") as clients:
+        store = await clients.open_store()
         found = await _print_found(store, chosen, json)
         unknown = await missing(store, chosen)
     for error in unknown.values():
@@ -382,7 +383,8 @@ async def _act(
 async def _count(settings: Settings, chosen: Selection) -> int:
     if chosen.ids:
         return len(set(chosen.ids))
-    async with open_store(settings, "dlq") as store:
+    async with connect(settings, "dlq") as clients:
+        store = await clients.open_store()
         return sum([len(letters) async for letters in find(store, chosen)])
 
 

@@ -20,7 +20,7 @@ from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.journal import NAME, Journal
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.ops.migrate import MIGRATION, Moved, Step, take_step
-from fogactors.runtime.connect import Embedded
+from fogactors.runtime.connect import embedded_servers
 from fogactors.runtime.discovery import data_directory, find_for_command, use
 from fogactors.runtime.instance import running_instance
 from fogactors.wire.url import MEMORY
@@ -103,5 +103,5 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
     if not (folder / NAME).is_file():
         raise ConfigError(f"no `fogactors up` runs, and {folder} has no data of one")
     inside = replace(settings, bus=replace(settings.bus, url=MEMORY), store=replace(settings.store, url=MEMORY))
-    async with Journal.open(folder) as journal, Embedded.open(inside, journal) as services:
-        yield lambda step: take_step(settings, services.broker, services.keyspace, step)
+    async with Journal.open(folder) as journal, embedded_servers(inside, journal) as (broker, keyspace):
+        yield lambda step: take_step(settings, broker, keyspace, step)

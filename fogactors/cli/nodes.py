@@ -9,7 +9,7 @@ from typing import Final
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
 from fogactors.messages import Heartbeat
 from fogactors.observe.terminal import PlainTable, make_console
-from fogactors.runtime.reach import open_store
+from fogactors.runtime.connect import connect
 from fogactors.store.clock import SKEW_TOLD_S, skew_text
 
 EXIT_NOBODY: Final = 1
@@ -20,7 +20,8 @@ async def nodes(json: Json = False) -> int:
     """List the running processes, and how full their tiers are.
 
     Exits 1 when there is none."""
-    async with open_store(remote_settings(), "nodes") as store:
+    async with connect(remote_settings(), "nodes") as clients:
+        store = await clients.open_store()
         beats, now = await store.beats(), store.clock.now()
     if json:
         print_json(beats)

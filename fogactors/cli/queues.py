@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.ops.queues import QueueState, read_queues, unfolded
+from fogactors.runtime.connect import connect
 
 EXIT_NONE: Final = 1
 COLUMNS: Final = ("ready", "held", "delayed", "consumers", "in/s", "out/s", "oldest", "done in")
@@ -27,7 +28,8 @@ async def queues(
     """Show what waits in the queues, who takes it, and how long that takes.
 
     Exits 1 when no queue has one of the names."""
-    found = await read_queues(remote_settings(), names or ())
+    async with connect(remote_settings(), "queues") as clients:
+        found = await read_queues(clients, names or ())
     if json:
         print_json({"queues": [as_json(each) for each in found.queues], "delayed": found.delayed, "note": found.note})
     else:

@@ -11,7 +11,7 @@ import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
 from fogactors.observe.terminal import PlainTable, make_console
-from fogactors.runtime.reach import open_store
+from fogactors.runtime.connect import connect
 from fogactors.store.schedules import service_of
 from fogactors.tasks.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
 from fogactors.tasks.schedules.rules import ON_TIME_S
@@ -29,7 +29,8 @@ async def list_(
 ) -> int:
     """List the schedules with their next and last runs."""
     settings = remote_settings()
-    async with open_store(settings, "schedule") as store:
+    async with connect(settings, "schedule") as clients:
+        store = await clients.open_store()
         client = ScheduleClient(store)
         found, now = await client.list(service), await client.now()
     if json:
@@ -87,7 +88,8 @@ async def remove(schedule_id: Id, json: Json = False) -> int:
 
 @asynccontextmanager
 async def _connected() -> AsyncGenerator[ScheduleClient]:
-    async with open_store(remote_settings(), "schedule") as store:
+    async with connect(remote_settings(), "schedule") as clients:
+        store = await clients.open_store()
         yield ScheduleClient(store)
 
 

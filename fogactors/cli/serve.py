@@ -12,11 +12,12 @@ from dataclasses import replace
 from difflib import get_close_matches
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Literal, cast
+from typing import Annotated, Literal
 
 import anyio
 import typer
 
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.cli.common import (
     Imports,
     Json,
@@ -43,12 +44,13 @@ from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP
 from fogactors.runtime.boot import Stopping, notify_ready
-from fogactors.runtime.connect import Embedded
+from fogactors.runtime.connect import connect
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program
 from fogactors.runtime.workers import stop_with
 from fogactors.service.service import Service, connecting_by_themselves, find_service
+from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import service_of
 from fogactors.tasks.task import default_registry
 from fogactors.timings import DEFAULT_TIMINGS
@@ -333,14 +335,10 @@ def _needs(service: Service | None) -> tuple[str, ...]:
 
 async def _declare(program: Program, service: Service) -> None:
     """Declare a service's queues before its worker reports that it is up, for clients that may not declare them."""
-    bus = program.services.bus("declare", max_body=program.settings.bus.max_body_bytes)
-    try:
-        with suppress(BusError):  # its executors do the same, as soon as they can
-            await bus.open(timeout=1.0)
+    with suppress(BusError):  # Its executors do the same as soon as they can.
+        async with connect(program.settings, "declare") as clients:
+            bus = await clients.open_bus(1.0)
             await bus.declare(service.routes(program.settings).topology or Topology())
-    finally:
-        with anyio.move_on_after(1.0, shield=True):
-            await bus.close()
 
 
 @asynccontextmanager
@@ -389,13 +387,13 @@ async def _reached_by_others(
     from fogactors.ops.migrate import serving_migration  # here, because no other command needs them
     from fogactors.ops.queues import serving_queues
 
-    services = cast("Embedded", program.services)
+    broker, keyspace = embedded_broker(program.settings.bus.url), embedded_store(program.settings.store.url)
     async with (
         Session.open(program.settings.bus.url, "store") as session,
-        serving_store(session, services.keyspace),
-        serving_migration(session, program.settings, services.broker, services.keyspace),
-        serving_queues(session, services.broker),
-        listening(services.broker, endpoint, [each.name for each in workers]) as url,
+        serving_store(session, keyspace),
+        serving_migration(session, program.settings, broker, keyspace),
+        serving_queues(session, broker),
+        listening(broker, endpoint, [each.name for each in workers]) as url,
     ):
         if not workers:
             say("next, in another terminal: fogactors worker MODULE:NAME")
@@ -432,7 +430,7 @@ async def _until_stopped(program: Program, events: Events, stopping: Stopping, n
             await stopping.event.wait()
             display.cancel_scope.cancel()
     else:
-        where = "" if program.services.is_embedded else f" on {masked(program.settings.bus.url)}"
+        where = "" if program.settings.bus.is_embedded else f" on {masked(program.settings.bus.url)}"
         print(f"fogactors: {name} is up{where} (stop with Ctrl-C or SIGTERM)", file=sys.stderr, flush=True)
         notify_ready()
         await stopping.event.wait()

@@ -47,7 +47,7 @@ from fogactors.config.settings import Settings
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
 from fogactors.messages import Priority
 from fogactors.roundtrip import check_unchanged
-from fogactors.store.connect import close_store, make_store
+from fogactors.runtime.connect import connect
 from fogactors.store.types import Store
 from fogactors.tasks.task import TaskDef
 
@@ -190,12 +190,8 @@ class Site(Face[States]):
         return f"service {self.service.name}"
 
     async def _open_states(self) -> AsyncIterator[States]:
-        settings = await self.service.settings()
-        store = make_store(settings.store.url, f"{settings.node.name}-{self.service.name}-django")
-        try:
-            yield States(store, settings)
-        finally:
-            await close_store(store)
+        async with connect(await self.service.settings(), f"{self.service.name}-django") as clients:
+            yield States(clients.store, clients.settings)
 
     @asynccontextmanager
     async def _make(self) -> AsyncIterator[States]:

@@ -22,7 +22,7 @@ from urllib.parse import unquote, urlsplit
 import anyio
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
-from fogactors.bus.embedded.client import MemoryBus
+from fogactors.bus.connect import make_bus
 from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.bus.link import RECONNECT, link_spec
 from fogactors.core import (
@@ -48,15 +48,12 @@ from fogactors.errors import (
 )
 from fogactors.tasks.event_log import Log
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.timings import DEFAULT_TIMINGS
-from fogactors.timings import Timings
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 TRY_S: Final = 5.0
 """The longest attempt to connect: a host that drops packets must not take all of the time."""
-ENVELOPE_BYTES: Final = 65_536
-"""The limit holds for what an application publishes. We publish it again in a dead letter, as base64."""
 
 
 @dataclass(eq=False, repr=False)
@@ -118,7 +115,9 @@ class Session:
             yield broker
             return
         async with AsyncExitStack() as stack:
-            bus = await _bus(stack, broker, name, 2 * max_body + ENVELOPE_BYTES)
+            if broker.startswith(MEMORY):
+                await stack.enter_async_context(attended(embedded_broker(broker)))
+            bus = make_bus(broker, name, max_body)
             await _connect(bus, timeout)
             actors = await stack.enter_async_context(ActorSystem(events=events))
             if events is None:
@@ -279,18 +278,6 @@ def _first_cause(error: BaseException) -> BaseException:
     while isinstance(error, StartFailed) and error.__cause__ is not None:
         error = error.__cause__
     return error
-
-
-async def _bus(stack: AsyncExitStack, url: str, name: str, max_body: int) -> Bus:
-    if url.startswith(MEMORY):
-        broker = embedded_broker(url)
-        await stack.enter_async_context(attended(broker))
-        return MemoryBus(broker, name=name, max_body=max_body)
-    if not url.startswith(("amqp://", "amqps://")):
-        raise ConfigError("a broker's URL begins with amqp://, amqps:// or memory://")
-    from fogactors.bus.amqp import AmqpBus  # imported late: it takes a third of a second
-
-    return AmqpBus(url, name=name, max_body=max_body)
 
 
 async def _connect(bus: Bus, timeout: float) -> None:

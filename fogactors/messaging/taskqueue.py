@@ -58,18 +58,10 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
-from fogactors.tasks.tiers import Tier
-from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import DRAIN_S
-from fogactors.tasks.times import TIME_LIMIT_S
-from fogactors.tasks.times import UNKNOWN_FOR_S
-from fogactors.tasks.times import longest_s
-from fogactors.tasks.worker import EXECUTOR
-from fogactors.tasks.worker import build_worker
-from fogactors.wire.topology import CONSUMER_TIMEOUT_S
-from fogactors.wire.topology import Exchange
-from fogactors.wire.topology import TASK_QUEUES
-from fogactors.wire.topology import Topology
+from fogactors.tasks.tiers import Tier, Tiers
+from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
+from fogactors.tasks.worker import EXECUTOR, build_worker
+from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES, Exchange, Topology
 from fogactors.wire.url import MEMORY
 from fogactors.wire.work import priority_of
 

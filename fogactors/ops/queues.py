@@ -29,7 +29,7 @@ from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.ops.topology import open_management
-from fogactors.runtime.reach import Clients
+from fogactors.runtime.connect import Clients
 from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.times import utc_now
@@ -128,7 +128,7 @@ def is_up(settings: Settings) -> bool:
     return settings.store.url.startswith("amqp")
 
 
-async def read_queues(settings: Settings, names: Sequence[str] = (), clients: Clients | None = None) -> Queues:
+async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     """Return the queues of the broker, or those with these names or patterns.
 
     Raises:
@@ -136,7 +136,7 @@ async def read_queues(settings: Settings, names: Sequence[str] = (), clients: Cl
         AccessRefused: It refuses the login.
     """
     note = trouble = ""
-    clients, paused = clients or Clients(settings), frozenset[str]()
+    settings, paused = clients.settings, frozenset[str]()
     try:
         if is_up(settings):
             measured = await _of_up(settings.bus.url)
@@ -147,8 +147,8 @@ async def read_queues(settings: Settings, names: Sequence[str] = (), clients: Cl
         found, note = await _by_declares(clients, names), f"the other columns are unknown: {error}"
     system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
     with anyio.move_on_after(PAUSED_S), suppress(StoreError):
-        async with clients.store("queues") as store:
-            paused = await store.members(PAUSED_QUEUES)
+        store = await clients.open_store()
+        paused = await store.members(PAUSED_QUEUES)
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found), system)
     if names:
         queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
@@ -269,16 +269,16 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> list[QueueStat
     """Ask for the queues that are known by name: those of the settings, and of the services whose workers beat."""
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
-        async with clients.store("queues") as store:
-            services = [beat.role.removeprefix(WORKER) for beat in await store.beats() if beat.role.startswith(WORKER)]
-            known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
+        store = await clients.open_store()
+        services = [beat.role.removeprefix(WORKER) for beat in await store.beats() if beat.role.startswith(WORKER)]
+        known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
     known += [due_queue(name) for name in known if not is_delay_queue(name)]
     found: list[QueueState] = []
-    async with clients.bus("queues") as bus:
-        for name in dict.fromkeys((*known, *names)):
-            with suppress(QueueMissing, AccessRefused):  # this user may not see it
-                info = await bus.inspect(name)
-                found.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
+    bus = await clients.open_bus()
+    for name in dict.fromkeys((*known, *names)):
+        with suppress(QueueMissing, AccessRefused):  # this user may not see it
+            info = await bus.inspect(name)
+            found.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
     return found
 
 

@@ -14,13 +14,14 @@ from typing import Any, Final
 import anyio
 from msgspec import Struct
 
+from fogactors.bus import Bus
 from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, StoreUnavailable
 from fogactors.messages import Heartbeat
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import Queues, is_up, read_queues
 from fogactors.ops.topology import open_management
-from fogactors.runtime.reach import Clients
+from fogactors.runtime.connect import Clients, connect
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import Store
 
@@ -108,13 +109,14 @@ class SystemStatus(Struct, frozen=True, kw_only=True):
 
 
 async def read_status(
-    settings: Settings, before: SystemStatus | None = None, clients: Clients | None = None
+    settings: Settings, before: SystemStatus | None = None, bus: Bus | None = None, store: Store | None = None
 ) -> SystemStatus:
     """Ask the broker and the store at the same time.
 
     Args:
         before: The last facts, for what has not changed since.
-        clients: Connections to use instead of new ones.
+        bus: An open broker client to use instead of a new one.
+        store: A store client to use instead of a new one.
 
     Raises:
         AccessRefused: The broker refuses the login.
@@ -123,25 +125,24 @@ async def read_status(
     if settings.store.url.startswith("memory:"):
         raise ConfigError("[store] url names no store; name the Redis of the workers, e.g. by FOGACTORS_STORE__URL")
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
-    reach = replace(clients, settings=settings) if clients else Clients(settings)
     asked: list[tuple[BrokerStatus, Queues | None]] = []
     stored: list[tuple[StoreStatus, datetime, tuple[Heartbeat, ...] | None, DeadLetterSummary | None]] = []
 
     async def ask_broker() -> None:
-        asked.append(await _read_broker(reach))
+        asked.append(await _read_broker(clients))
 
     async def ask_store() -> None:
-        stored.append(await _read_store(reach, before and before.letters))
+        stored.append(await _read_store(clients, before and before.letters))
 
-    async with anyio.create_task_group() as asking:
+    async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as asking:
         asking.start_soon(ask_broker)
         asking.start_soon(ask_store)
-    (broker, queues), (store, at, processes, letters) = asked[0], stored[0]
+    (broker, queues), (store_status, at, processes, letters) = asked[0], stored[0]
     return SystemStatus(
         at=at,
         tiers=tuple(tier.name for tier in settings.tiers),
         broker=broker,
-        store=store,
+        store=store_status,
         queues=queues,
         processes=processes,
         letters=letters,
@@ -160,9 +161,9 @@ async def _read_broker(clients: Clients) -> tuple[BrokerStatus, Queues | None]:
     settings = clients.settings
     place = _place(settings.bus.url)
     try:
-        async with clients.bus("status") as bus:
-            version = ".".join(map(str, bus.version))
-        queues = await read_queues(settings, clients=clients)
+        bus = await clients.open_bus()
+        version = ".".join(map(str, bus.version))
+        queues = await read_queues(clients)
     except BusUnavailable as error:
         return BrokerStatus(place=place, error=str(error)), None
     if is_up(settings):
@@ -195,12 +196,12 @@ async def _read_store(
     processes: tuple[Heartbeat, ...] | None = None
     letters: DeadLetterSummary | None = None
     try:
-        async with clients.store("status") as store:
-            at = store.clock.now()
-            facts = await _describe(store, place, is_up(clients.settings))
-            with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
-                processes = tuple(await store.beats())
-                letters = await _read_letters(store, known)
+        store = await clients.open_store()
+        at = store.clock.now()
+        facts = await _describe(store, place, is_up(clients.settings))
+        with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
+            processes = tuple(await store.beats())
+            letters = await _read_letters(store, known)
     except StoreUnavailable as error:
         facts = StoreStatus(place=place, error=str(error))
     return facts, at, processes, letters

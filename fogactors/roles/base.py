@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final
+from typing import Any
 
 from fogactors.bus.base import Bus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, SupervisorSpec
 from fogactors.messages import Control
-from fogactors.role_config import HeartbeatConfig
-from fogactors.role_config import MetricsConfig
+from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store.types import Store
@@ -27,7 +26,6 @@ from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import utc_now
 from fogactors.timings import DEFAULT_TIMINGS, Timings
-
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

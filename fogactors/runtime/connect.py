@@ -1,80 +1,236 @@
-"""Provide a program's broker and store. Those inside the process are here, RabbitMQ and Redis in `remote`."""
+"""Connections to the broker and the store that the settings specify.
+
+    async with connect(settings, "dlq") as clients:
+        store = await clients.open_store()
+
+The same code works with RabbitMQ and Redis, `fogactors up`, and the servers that `embedded_servers` runs in process.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import asynccontextmanager
-from typing import Final, Protocol
+import random
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Final
+from urllib.parse import urlsplit
 
-from fogactors.bus import Bus, MemoryBroker, MemoryBus, QueueDepth
+import anyio
+
+from fogactors.bus import Bus, MemoryBroker
+from fogactors.bus.connect import close_bus, make_bus
 from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
+from fogactors.core import Backoff
+from fogactors.errors import (
+    AccessRefused,
+    BusUnavailable,
+    FogError,
+    StoppedAtBoot,
+    StoreRejected,
+    StoreUnavailable,
+    TopologyMismatch,
+)
 from fogactors.journal import Journal
-from fogactors.store import Keyspace, MemoryStore, Store
-from fogactors.store.connect import embedded_store
-from fogactors.wire import Topology
-from fogactors.wire.access import ACCESS_ROLES, AccessRole, part_of
-from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK
+from fogactors.store import Keyspace, Store
+from fogactors.store.connect import close_store, embedded_store, make_store
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.tasks.tiers import Tiers
+from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK, Topology
 
-ENVELOPE_BYTES: Final = 65_536
+_BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
 
 
-class Services(Protocol):
-    """Makes clients of the broker and the store. `max_body` is in bytes; roles get `role_body`."""
+@asynccontextmanager
+async def connect(
+    settings: Settings, name: str, bus: Bus | None = None, store: Store | None = None
+) -> AsyncGenerator[Clients]:
+    """Provide broker and store clients, which are created on first use and closed on exit.
+
+    Args:
+        settings: The URLs, timeouts and limits.
+        name: The connection name that the servers show after the node name.
+        bus: An existing broker client to use. It stays open.
+        store: An existing store client to use. It stays open.
+    """
+    async with AsyncExitStack() as stack:
+        yield Clients(settings, name, stack, bus, store)
+
+
+@dataclass(eq=False, repr=False)
+class Clients:
+    """The broker and store clients that `connect` provides."""
+
+    settings: Settings
+    _name: str
+    _stack: AsyncExitStack
+    _bus: Bus | None
+    _store: Store | None
 
     @property
-    def is_embedded(self) -> bool: ...
+    def bus(self) -> Bus:
+        """The broker client, which `open_bus` or a supervised link connects."""
+        if self._bus is None:
+            self._bus = self.make_bus(self._name)
+            self._stack.push_async_callback(close_bus, self._bus)
+        return self._bus
 
-    def bus(self, name: str, *, max_body: int) -> Bus: ...
-    def store(self, name: str) -> Store: ...
+    @property
+    def store(self) -> Store:
+        """The store client, which connects on its first request."""
+        if self._store is None:
+            self._store = make_store(self.settings.store.url, f"{self.settings.node.name}-{self._name}")
+            self._stack.push_async_callback(close_store, self._store)
+        return self._store
 
-    async def depths(self) -> Mapping[str, QueueDepth]:
-        """Return the queues' lengths, for a display."""
-        ...
+    def make_bus(self, name: str) -> Bus:
+        """Return an additional broker client, which the caller opens and closes."""
+        bus = self.settings.bus
+        return make_bus(bus.url, name if bus.is_embedded else f"{self.settings.node.name}/{name}", bus.max_body_bytes)
+
+    async def open_bus(self, timeout: float | None = None) -> Bus:
+        """Return `bus`, after making one attempt to connect if necessary.
+
+        Args:
+            timeout: The time limit in seconds, `[bus] boot_wait_s` by default. At least one second is allowed.
+
+        Raises:
+            BusUnavailable: The broker is unreachable.
+            AccessRefused: The broker rejected the login.
+        """
+        try:
+            await self.bus.open(timeout=max(1.0, self.settings.bus.boot_wait_s if timeout is None else timeout))
+        except (BusUnavailable, AccessRefused) as error:
+            verb = "refuses" if isinstance(error, AccessRefused) else "cannot be reached"
+            raise type(error)(f"the broker ([bus] url) {verb}: {error}") from error
+        return self.bus
+
+    async def open_store(self) -> Store:
+        """Return `store`, after checking that it is reachable.
+
+        Raises:
+            StoreUnavailable: The store is unreachable.
+            StoreRejected: The store rejected the login.
+        """
+        try:
+            await self.store.open()
+        except StoreUnavailable as error:
+            if not self.settings.store.url.startswith("redis"):
+                raise
+            # redis-py reports the cause only in its message, along with class names and an errno.
+            text, url = str(error), urlsplit(self.settings.store.url)
+            refused = "refused" in text or "Connect call failed" in text
+            cause = "refused the connection" if refused else f"cannot be reached: {text.rpartition('Error: ')[2]}"
+            address = f"{url.hostname or 'localhost'}:{url.port or 6379}"
+            raise StoreUnavailable(f"Redis at {address} {cause} ([store] url)") from error
+        return self.store
 
 
-def part_for(settings: Settings, roles: Sequence[str], tiers: Sequence[str] | None) -> Topology:
-    """Return the part of the topology that these roles use and may inspect; without any, the part of a submitter."""
-    known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
-    names = [tier.name for tier in settings.tiers]
-    return part_of(topology_of(settings), known or ["submitter"], names, tiers or names)
+def tiers_of(settings: Settings) -> Tiers:
+    """Return the configured tiers."""
+    return Tiers(settings.tiers)
 
 
-def role_body(settings: Settings) -> int:
-    """Return the limit of a role's messages in bytes: it publishes messages again, in an envelope or as base64 in a
-    dead letter."""
-    return 2 * settings.bus.max_body_bytes + ENVELOPE_BYTES
+def routes_of(settings: Settings, service: str = "") -> TaskRoutes:
+    """Return the routes of a service's tasks, or by default those of `@task`."""
+    return TaskRoutes(tiers_of(settings).names, service)
 
 
-class Embedded:
-    """A broker and a store inside this process."""
+def make_submitter(settings: Settings, bus: Bus, store: Store, service: str = "") -> Submitter:
+    """Return a submitter for a service's tasks, or by default for those of `@task`."""
+    return Submitter(
+        bus,
+        store,
+        tiers_of(settings),
+        routes=routes_of(settings, service),
+        publish_timeout_s=settings.bus.publish_timeout_s,
+        max_time_limit_s=settings.bus.max_time_limit_s,
+        max_body=settings.bus.max_body_bytes,
+        idempotency_ttl_s=settings.store.idempotency_ttl_s,
+        result_ttl_s=settings.store.result_ttl_s,
+        history=settings.history.keep_s > 0,
+    )
 
-    is_embedded = True
 
-    def __init__(self, broker: MemoryBroker, store: Keyspace | None = None) -> None:
-        self.broker = broker
-        self.keyspace = store or Keyspace()
+@asynccontextmanager
+async def embedded_servers(
+    settings: Settings, journal: Journal | None = None
+) -> AsyncGenerator[tuple[MemoryBroker, Keyspace]]:
+    """Run the broker and store behind the settings' `memory://` URLs. A journal makes their data persistent."""
+    topology = topology_of(settings, tasks_max_length=WORK_MAX_LENGTH if journal is None else WORK_MAX_ON_DISK)
+    broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
+    broker.declare(topology)  # The broker may already exist.
+    if journal is not None:
+        broker.keep(journal)
+        keyspace.keep(journal)
+    async with attended(broker):
+        yield broker, keyspace
 
-    @classmethod
-    @asynccontextmanager
-    async def open(cls, settings: Settings, journal: Journal | None = None) -> AsyncGenerator[Embedded]:
-        """Provide them. With a journal they go on where the last process ended."""
-        topology = topology_of(settings, tasks_max_length=WORK_MAX_LENGTH if journal is None else WORK_MAX_ON_DISK)
-        broker = embedded_broker(settings.bus.url, topology)
-        broker.declare(topology)  # the broker may exist already
-        store = embedded_store(settings.store.url)
-        if journal is not None:
-            broker.keep(journal)
-            store.keep(journal)
-        async with attended(broker):
-            yield cls(broker, store)
 
-    def bus(self, name: str, *, max_body: int) -> Bus:
-        return MemoryBus(self.broker, name=name, max_body=max_body)
+async def wait_for_servers(settings: Settings, required: Topology, stop: anyio.Event | None = None) -> None:
+    """Wait until the broker has the required topology and neither server rejects the login.
 
-    def store(self, name: str) -> Store:
-        return MemoryStore(self.keyspace)
+    An unavailable store does not delay startup, because results are kept on the broker until it recovers.
 
-    async def depths(self) -> Mapping[str, QueueDepth]:
-        return self.broker.depths()
+    Raises:
+        BusUnavailable: The broker is unreachable after `[bus] boot_wait_s`.
+        AccessRefused, StoreRejected: The login is still rejected after `[bus] setup_wait_s`.
+        TopologyMismatch: A queue or exchange has another type, or is missing after `[bus] setup_wait_s`.
+        StoppedAtBoot: `stop` was set.
+    """
+    stop, failure = stop or anyio.Event(), None
+
+    async def cancel_on_stop() -> None:
+        await stop.wait()
+        waiting.cancel_scope.cancel()
+
+    async with anyio.create_task_group() as waiting:
+        waiting.start_soon(cancel_on_stop)
+        try:
+            await _poll_servers(settings, required)
+        except FogError as error:
+            failure = error  # Raising it here would wrap it in an ExceptionGroup.
+        waiting.cancel_scope.cancel()
+    if stop.is_set():
+        raise StoppedAtBoot
+    if failure is not None:
+        raise failure
+
+
+async def _poll_servers(settings: Settings, required: Topology) -> None:
+    started, boot_wait_s = anyio.current_time(), settings.bus.boot_wait_s
+    for attempt in count():
+        try:
+            async with connect(settings, "boot") as clients:
+                bus = await clients.open_bus(min(5.0, started + boot_wait_s - anyio.current_time()))
+                await _check_topology(bus, required)
+                with suppress(StoreUnavailable):
+                    await clients.store.open(timeout=2.0)
+                return
+        except BusUnavailable as error:
+            if anyio.current_time() >= started + boot_wait_s:
+                raise BusUnavailable(f"{error} (waited {boot_wait_s:g} s: [bus] boot_wait_s)") from error
+        except (AccessRefused, StoreRejected, _TopologyIncomplete):  # Users and queues may not exist yet.
+            if anyio.current_time() >= started + settings.bus.setup_wait_s:
+                raise
+        await anyio.sleep(_BOOT_BACKOFF.delay(attempt, random.Random()))  # noqa: S311 - jitter
+
+
+class _TopologyIncomplete(TopologyMismatch):
+    """A queue or exchange is missing, but may be created soon."""
+
+
+async def _check_topology(bus: Bus, required: Topology) -> None:
+    if missing := await bus.check(required):
+        more = f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)" if len(missing) > 1 else ""
+        raise _TopologyIncomplete(f"{missing[0]}{more}; run `fogactors topology apply`")
+    try:
+        # Everything exists, so this creates nothing, but unlike a passive declare it compares the types.
+        with suppress(AccessRefused):  # A role does not need permission to declare.
+            await bus.declare(replace(required, bindings=()))
+    except TopologyMismatch as error:
+        text = f"the broker has another topology: {error}; `fogactors topology diff` lists all that is different"
+        raise TopologyMismatch(text) from error

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final
 
 import anyio
 
-from fogactors.bus import Bus, QueueDepth
+from fogactors.bus import QueueDepth
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.check import overlong
 from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import memory_limit_mb, task_memory_mb
 from fogactors.config.settings import Settings
+from fogactors.config.topology import topology_of
 from fogactors.core import (
     CANCEL_GRACE_S,
     ActorSystem,
@@ -24,15 +26,21 @@ from fogactors.core import (
     RemoveChild,
     StartChild,
 )
-from fogactors.errors import ActorError, ConfigError
+from fogactors.errors import AccessRefused, ActorError, BusError, ConfigError
 from fogactors.journal import Journal
 from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, up_tree
 from fogactors.roles.base import with_link
 from fogactors.roles.health import OK, store_watch
-from fogactors.roles.metrics.reports import MetricsServer
-from fogactors.roles.metrics.reports import Reports
+from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.roles.tier_executor import tree as executor_tree
-from fogactors.runtime.connect import Embedded, Services, part_for, role_body
+from fogactors.runtime.connect import (
+    Clients,
+    connect,
+    embedded_servers,
+    make_submitter,
+    tiers_of,
+    wait_for_servers,
+)
 from fogactors.store import Store
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Submitter
@@ -43,9 +51,9 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
-from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire import Topology
+from fogactors.wire.access import ACCESS_ROLES, AccessRole, part_of
 
 START_S: Final = 30.0
 """Seconds for the start of one executor."""
@@ -58,8 +66,9 @@ class Program:
     settings: Settings
     system: ActorSystem
     context: RoleContext
-    services: Services
+    clients: Clients
     tiers: tuple[str, ...]
+    depths: Callable[[], Awaitable[Mapping[str, QueueDepth]]]
     links: dict[str, str] = field(default_factory=dict[str, str])
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
     _drain_began: anyio.Event = field(default_factory=anyio.Event)
@@ -98,7 +107,7 @@ class Program:
 
         Raises:
             ConfigError: Also for a task whose time limit is too long.
-            StartFailed, RestartIntensityExceeded: And what `Remote.open` raises.
+            StartFailed, RestartIntensityExceeded: And what `wait_for_servers` raises.
         """
         if settings.bus.is_embedded and not is_reached:
             # There is no other executor that could know a name, and no console that could read a history.
@@ -110,24 +119,24 @@ class Program:
         if "tier-executor" in roles:
             _check_budget(settings, tiers)
         # The console starts without a broker: it is there to say that the broker is down.
-        needs_none = CONSOLE in roles or any(ROLES[role].runs_broker for role in roles)
-        wanted = None if needs_none else part_for(settings, needs or roles, tiers)
-        async with _services(settings, wanted, stop, journal) as services:
-            context = role_context(settings, services, registry, request_stop, health, service)
-            try:
-                async with ActorSystem(events=events) as system:
-                    served = tiers or context.tiers.names
-                    if health is not None and settings.probe.port:
-                        await system.start(store_watch(context.store, health))
-                    await system.start(up_tree(context, roles, served, beside))
-                    program = cls(settings, system, context, services, served)
-                    context.health.program = OK
-                    yield program
-                    context.health.program = "stopping"
-                    await program.drain()
-            finally:
-                with anyio.move_on_after(1.0, shield=True):
-                    await context.store.close()
+        needs_broker = CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles)
+        async with AsyncExitStack() as stack:
+            if settings.bus.is_embedded:
+                await stack.enter_async_context(embedded_servers(settings, journal))
+            elif needs_broker:
+                await wait_for_servers(settings, _required_topology(settings, needs or roles, tiers), stop)
+            clients = await stack.enter_async_context(connect(settings, "roles"))
+            context = role_context(clients, registry, request_stop, health, service)
+            system = await stack.enter_async_context(ActorSystem(events=events))
+            served = tiers or context.tiers.names
+            if health is not None and settings.probe.port:
+                await system.start(store_watch(context.store, health))
+            await system.start(up_tree(context, roles, served, beside))
+            program = cls(settings, system, context, clients, served, _QueueDepths(clients).read)
+            context.health.program = OK
+            yield program
+            context.health.program = "stopping"
+            await program.drain()
 
     async def add(self, service: TaskRoutes, registry: Registry) -> None:
         """Run the tasks of another service, too, by executors of its own.
@@ -152,15 +161,7 @@ class Program:
             store=context.store,
             client=ScheduleClient(context.store),
             bus=bus,
-            submitter=Submitter(
-                bus,
-                context.store,
-                context.tiers,
-                publish_timeout_s=settings.bus.publish_timeout_s,
-                max_time_limit_s=settings.bus.max_time_limit_s,
-                routes=routes,
-                history=settings.history.keep_s > 0,
-            ),
+            submitter=make_submitter(settings, bus, context.store, routes.name),
             emit=self.system.events.emit,
             time_limit_s=settings.tasks.time_limit_s,
             result_ttl_s=settings.store.result_ttl_s,
@@ -187,40 +188,51 @@ class Program:
 
     @asynccontextmanager
     async def submitter(self) -> AsyncGenerator[Submitter]:
-        """A submitter on a connection of its own, with a link that brings it back."""
-        settings = self.settings.bus
-        bus = self.services.bus("submitter", max_body=settings.max_body_bytes)
+        """Provide a submitter on a dedicated, supervised connection."""
+        bus = self.clients.make_bus("submitter")
         link = await self.system.start(with_link(self.context, "submitter", bus))
-        store = self.services.store("submitter")
         try:
-            async with Submitter(
-                bus,
-                store,
-                self.context.tiers,
-                publish_timeout_s=settings.publish_timeout_s,
-                max_time_limit_s=settings.max_time_limit_s,
-                idempotency_ttl_s=self.settings.store.idempotency_ttl_s,
-                result_ttl_s=self.settings.store.result_ttl_s,
-                history=self.settings.history.keep_s > 0,
-            ) as submitter:
+            async with make_submitter(self.settings, bus, self.clients.store) as submitter:
                 yield submitter
         finally:
-            with anyio.CancelScope(shield=True):  # bounded by the link's own budget
+            with anyio.CancelScope(shield=True):  # The link's shutdown timeout bounds this.
                 await self.system.stop(link)
-                await store.close()
-
-    async def depths(self) -> Mapping[str, QueueDepth]:
-        return await self.services.depths()
 
 
-def _services(
-    settings: Settings, wanted: Topology | None, stop: anyio.Event | None, journal: Journal | None
-) -> AbstractAsyncContextManager[Services]:
-    if settings.bus.is_embedded:
-        return Embedded.open(settings, journal)
-    from fogactors.runtime.remote import Remote  # here, for what its libraries cost
+class _QueueDepths:
+    """Queue lengths for the live display. They are cached for a second, because each costs a passive declare."""
 
-    return Remote.open(settings, wanted, stop)
+    def __init__(self, clients: Clients) -> None:
+        self._clients = clients
+        self._depths: dict[str, QueueDepth] = {}
+        self._forbidden: set[str] = set()
+        self._expires = -math.inf
+
+    async def read(self) -> Mapping[str, QueueDepth]:
+        """Return the queue lengths, or the last known ones if the broker is unavailable."""
+        settings = self._clients.settings
+        if settings.bus.is_embedded:
+            return embedded_broker(settings.bus.url).depths()
+        if anyio.current_time() < self._expires:
+            return self._depths
+        self._expires = anyio.current_time() + 1.0
+        with suppress(BusError):
+            bus = await self._clients.open_bus(1.0)
+            for queue in topology_of(settings).queues:
+                if queue.type == "quorum" and queue.name not in self._forbidden:
+                    try:
+                        info = await bus.inspect(queue.name)
+                        self._depths[info.name] = QueueDepth(info.name, info.ready, info.consumers, 0, 0)
+                    except AccessRefused:
+                        self._forbidden.add(queue.name)
+        return self._depths
+
+
+def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[str, ...] | None) -> Topology:
+    """Return the part of the topology that these roles use and may inspect, by default that of a submitter."""
+    known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
+    names = tiers_of(settings).names
+    return part_of(topology_of(settings), known or ["submitter"], names, tiers or names)
 
 
 def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
@@ -234,25 +246,16 @@ def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
             )
 
 
-def tiers_of(settings: Settings) -> Tiers:
-    return Tiers(settings.tiers)
-
-
 def role_context(
-    settings: Settings,
-    services: Services,
+    clients: Clients,
     registry: Registry = default_registry,
     request_stop: Callable[[], None] = lambda: None,
     health: Health | None = None,
     service: TaskRoutes | None = None,
 ) -> RoleContext:
     """Return what roles are given, from the settings."""
-    tasks = settings.tasks
-    store = services.store("roles")
+    settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
-
-    def make_bus(name: str) -> Bus:
-        return services.bus(name, max_body=role_body(settings))
 
     def make_pool(size: int) -> ProcessPool:
         return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_s)
@@ -269,7 +272,7 @@ def role_context(
         registry=registry,
         store=store,
         now=store.clock.now,
-        make_bus=make_bus,
+        make_bus=clients.make_bus,
         make_pool=make_pool,
         executor=executor_configs(settings, store, service),
         heartbeat=settings.heartbeat,

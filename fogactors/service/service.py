@@ -603,7 +603,8 @@ class Service:
         from fogactors.core import Events
         from fogactors.messaging.session import Session
         from fogactors.roles import WORK
-        from fogactors.runtime.program import Program, tiers_of
+        from fogactors.runtime.connect import tiers_of
+        from fogactors.runtime.program import Program
         from fogactors.service.in_process import Fallback, report_unfinished
         from fogactors.store.connect import close_store, make_store
         from fogactors.tasks.client.submitter import Submitter

@@ -15,7 +15,7 @@ from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.requests import Cancel, Inspect, PauseState, Refresh, GetStatus
+from fogactors.tasks.requests import Cancel, GetStatus, Inspect, PauseState, Refresh
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 

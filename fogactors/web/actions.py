@@ -19,10 +19,8 @@ from fogactors.errors import ConfigError, FogError, ScheduleError, leaves
 from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.queues import set_paused
-from fogactors.runtime.program import tiers_of
-from fogactors.tasks.client.submitter import Submitter
+from fogactors.runtime.connect import make_submitter
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
-from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import ENDS, FAILURES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
@@ -308,16 +306,7 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
         if text := form.get(f"arg.{each.name}"):
             args[each.name] = Raw(msgspec.json.encode(text) if each.kind == "text" else text.encode())
     _check(task.parameters, args)
-    settings, tiers = monitor.settings, tiers_of(monitor.settings)
-    async with Submitter(
-        monitor.bus,
-        monitor.store,
-        tiers,
-        routes=TaskRoutes(tiers.names, task.service),
-        max_time_limit_s=settings.bus.max_time_limit_s,
-        max_body=settings.bus.max_body_bytes,
-        history=settings.history.keep_s > 0,
-    ) as submitter:
+    async with make_submitter(monitor.settings, monitor.bus, monitor.store, task.service) as submitter:
         handle = await submitter.submit_raw(
             task.name,
             Raw(msgspec.json.encode(args)),

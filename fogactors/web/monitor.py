@@ -22,7 +22,6 @@ from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import QueueState
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
-from fogactors.runtime.reach import Clients
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import CLUSTER_MASTER, Store
 from fogactors.tasks.client.tracker import Tracker
@@ -159,7 +158,8 @@ class Monitor:
                 await self._wake.wait()
 
     async def _read_facts(self) -> None:
-        facts = self.facts = await read_status(self.settings, self.facts, Clients(self.settings, self.bus, self.store))
+        bus = self.bus if self.bus.is_open else None  # A new connection attempt reports why the broker is unavailable.
+        facts = self.facts = await read_status(self.settings, self.facts, bus, self.store)
         now = self.now()
         if facts.queues:
             waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})

@@ -3,11 +3,14 @@ broker all the same; every other role waits as it waits for its user at the brok
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import anyio
 import pytest
 
+from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded.registry import register_broker
 from fogactors.cluster.config import ClusterConfig
 from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
@@ -15,9 +18,8 @@ from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
 from fogactors.roles.heartbeat import HeartbeatLost
 from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep, StoreAway
-from fogactors.runtime import remote
+from fogactors.runtime.connect import wait_for_servers
 from fogactors.runtime.program import Program
-from fogactors.runtime.remote import Remote
 from fogactors.testing import EventRecorder
 from fogactors.wire import Topology
 from tests.store.answering import Answering
@@ -48,18 +50,11 @@ def settings(redis: Answering, setup_wait_s: float = 0.0, cluster: ClusterConfig
     return Settings(bus=bus, store=store, cluster=cluster or ClusterConfig())
 
 
-@pytest.fixture
-def broker(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that is there and set up."""
-
-    async def there(*_: object) -> None: ...
-
-    monkeypatch.setattr(remote, "_await_broker", there)
-
-
 async def opened(asked: Settings, up: anyio.Event, stop: anyio.Event | None = None) -> None:
-    async with Remote.open(asked, Topology((), (), ()), stop):
-        up.set()
+    async with MemoryBroker() as broker:
+        bus = replace(asked.bus, url=register_broker(broker))
+        await wait_for_servers(replace(asked, bus=bus), Topology(), stop)
+    up.set()
 
 
 async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: Path):
@@ -86,7 +81,6 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
         assert recorder.of(ShutdownStep)[-1].outcome == "in order"
 
 
-@pytest.mark.usefixtures("broker")
 async def test_another_role_waits_for_its_login():
     up = anyio.Event()
     async with Answering.open(refuses) as redis:
@@ -100,7 +94,6 @@ async def test_another_role_waits_for_its_login():
                 await up.wait()
 
 
-@pytest.mark.usefixtures("broker")
 @pytest.mark.parametrize("wait_s", [0.0, 0.5])
 async def test_another_role_ends_with_the_same_words_when_the_time_is_over(wait_s):
     async with Answering.open(refuses) as redis:
@@ -112,7 +105,6 @@ async def test_another_role_ends_with_the_same_words_when_the_time_is_over(wait_
     assert (redis.asked > 2) == (wait_s > 0)
 
 
-@pytest.mark.usefixtures("broker")
 async def test_a_stop_while_it_waits_for_its_login_is_heard():
     stop = anyio.Event()
     async with Answering.open(refuses) as redis:

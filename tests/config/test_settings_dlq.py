@@ -9,7 +9,7 @@ from fogactors.config.settings import Settings, load
 from fogactors.config.topology import topology_of
 from fogactors.errors import ConfigError
 from fogactors.messages import Reason
-from fogactors.runtime.connect import Embedded
+from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.wire.topology import DLQ_STREAM
@@ -79,8 +79,8 @@ def test_an_unknown_reason_in_the_environment():
 async def test_the_reaper_and_the_stream_go_by_it():
     settings = Settings(dlq=DlqConfig(retention_s=60, failed=DlqPolicy(replay_after_s=1.0, max_replays=2)))
     assert topology_of(settings).queue(DLQ_STREAM).policy.max_age_s == 60
-    async with Embedded.open(settings) as services:
-        config = role_context(settings, services).dlq
+    async with connect(settings, "test") as clients:
+        config = role_context(clients).dlq
     assert config.retention_s == 60
     assert config.policy("failed") == DlqPolicy(replay_after_s=1.0, max_replays=2)
     assert config.policy("expired") == DlqConfig().policy("expired") == DlqPolicy()

@@ -30,7 +30,7 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.management import Management
 from fogactors.config.settings import Settings
 from fogactors.messages import DeadLetter
-from fogactors.runtime.program import tiers_of
+from fogactors.runtime.connect import tiers_of
 from fogactors.store import Store
 from fogactors.store.connect import close_store, make_store
 from fogactors.tasks.client.submitter import Submitter

@@ -10,6 +10,7 @@ from fogactors.bus import Message
 from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.ops.queues import Queues, read_queues
+from fogactors.runtime.connect import connect
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
 from tests.integration.fog import Services, connected
 from tests.support.polling import eventually
@@ -28,7 +29,8 @@ async def fill(services: Services, count: int) -> None:
 
 async def look(services: Services) -> Queues:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
-    return await read_queues(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
+    async with connect(Settings(bus=bus, store=StoreSettings(url=services.redis_url)), "test") as clients:
+        return await read_queues(clients)
 
 
 @pytest.mark.also_up

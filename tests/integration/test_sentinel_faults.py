@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from contextlib import AsyncExitStack
 from typing import Any
 
 import anyio
@@ -24,8 +23,8 @@ from fogactors.core import (
 )
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.roles.sentinel.state import ClusterSettled, ShutdownStep
+from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
-from fogactors.runtime.remote import Remote
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 from tests.integration.brokers import Brokers
@@ -100,11 +99,10 @@ async def _raise_everywhere(brokers: Brokers, times: int) -> None:
     node = brokers.nodes[0]
     env = node.environment() | {"FOGACTORS_CLUSTER__NODES": node.name}  # a cluster of one
     settings = load(None, env, default_ok=True)
-    async with Remote.open(settings, None) as services, AsyncExitStack() as stack:
+    async with connect(settings, "roles") as clients:
         context = dataclasses.replace(
-            role_context(settings, services), backoff=Backoff(first_s=0.005, max_s=0.01), intensity=Intensity(5, 1.0)
+            role_context(clients), backoff=Backoff(first_s=0.005, max_s=0.01), intensity=Intensity(5, 1.0)
         )
-        stack.push_async_callback(context.store.close)
         state = node_sentinel.state_of(context, env)
         bombs = Bombs()
         tree = bombs.lay(node_sentinel.tree(context, state))

@@ -12,7 +12,7 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, TopologyMismatch
-from fogactors.runtime.remote import Remote
+from fogactors.runtime.connect import wait_for_servers
 from tests.integration.fog import DEADLINE_S, apply_topology
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -24,8 +24,8 @@ def settings(services, wait_s: float, url: str = "") -> Settings:
 
 
 async def opened(asked: Settings, up: anyio.Event) -> None:
-    async with Remote.open(asked, topology_of(asked)):
-        up.set()
+    await wait_for_servers(asked, topology_of(asked))
+    up.set()
 
 
 async def test_it_waits_for_the_queues_that_somebody_is_about_to_make(bare):
@@ -71,5 +71,4 @@ async def test_what_is_different_is_not_waited_for(services):
     wanted = topology_of(asked)
     other = replace(wanted.exchanges[0], type="headers")
     with anyio.fail_after(DEADLINE_S), pytest.raises(TopologyMismatch, match="another topology"):
-        async with Remote.open(asked, replace(wanted, exchanges=(other, *wanted.exchanges[1:]))):
-            pass
+        await wait_for_servers(asked, replace(wanted, exchanges=(other, *wanted.exchanges[1:])))

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from fogactors.bus import MemoryBus, Message
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.errors import TaskCancelled
@@ -186,7 +187,7 @@ async def test_a_draining_program_still_answers_where_and_cancel():
     gates["d"], events, found = anyio.Event(), Events(), []
 
     async def operate(program):
-        bus = MemoryBus(program.services.broker, name="operator")
+        bus = MemoryBus(embedded_broker(program.settings.bus.url), name="operator")
         await bus.open()
         async with Submitter(bus, program.context.store, program.context.tiers) as submitter:
             handle = await submitter.submit(wait_for, "d")

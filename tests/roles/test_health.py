@@ -6,6 +6,7 @@ from dataclasses import replace
 import anyio
 import pytest
 
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.link import RECONNECT
 from fogactors.config.settings import Settings
 from fogactors.config.tables import ProbeSettings
@@ -70,7 +71,7 @@ async def test_a_program_is_ready_when_its_roles_are_connected():
     async with Program.start(settings, ("dlq-reaper",), events=events, registry=Registry(), health=health) as program:
         await eventually(lambda: set(facts(health).values()) == {"ok"}, f"ready: {facts(health)}")
         assert set(facts(health)) == {"loop", "program", "redis", "broker/dlq-reaper"}
-        broker = program.services.broker
+        broker = embedded_broker(program.settings.bus.url)
         broker.faults.down("closed on Sundays")
         away = "not connected: closed on Sundays"
         await eventually(lambda: facts(health)["broker/dlq-reaper"] == away, "the broker is away")
@@ -84,7 +85,7 @@ async def test_a_refused_login_is_reported_and_retried_slowly():
     settings, events = replace(Settings(), probe=ProbeSettings(port=1)), Events()
     recorder, health = EventRecorder(events), Health()
     async with Program.start(settings, ("dlq-reaper",), events=events, registry=Registry(), health=health) as program:
-        broker = program.services.broker
+        broker = embedded_broker(program.settings.bus.url)
         broker.faults.login_refused = "mq:5672 refuses user 'reaper': wrong name or password"
         broker.faults.drop_connections()
         slow = await recorder.wait_for(

@@ -3,29 +3,32 @@
 from dataclasses import replace
 
 import pytest
+import pytest_asyncio
 
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.bus.link import link_spec
+from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff
 from fogactors.errors import BusUnavailable, NoTierFits, StartFailed
 from fogactors.role_config import MetricsConfig
 from fogactors.roles import ROLES, up_tree
+from fogactors.runtime.connect import connect
+from fogactors.runtime.program import role_context
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.testing import EventRecorder
 from tests.tasks.harness import fog
 
 
-def context():
-    from fogactors.config.settings import Settings
-    from fogactors.runtime.connect import Embedded
-    from fogactors.runtime.program import role_context
-
-    return role_context(Settings(), Embedded(MemoryBroker()))
+@pytest_asyncio.fixture
+async def context():
+    async with connect(Settings(), "roles") as clients:
+        yield role_context(clients)
 
 
-def test_executors_start_last_and_so_stop_first():
+@pytest.mark.asyncio
+async def test_executors_start_last_and_so_stop_first(context):
     names = tuple(name for name, role in ROLES.items() if not role.runs_broker)
-    tree = up_tree(context(), names, ("light", "heavy"))
+    tree = up_tree(context, names, ("light", "heavy"))
     assert [child.id for child in tree.children] == [
         "metrics",
         "heartbeat",
@@ -35,31 +38,36 @@ def test_executors_start_last_and_so_stop_first():
     ]
 
 
-def test_a_tree_has_only_the_requested_roles():
-    assert [child.id for child in up_tree(context(), ("dlq-reaper",), ("light",)).children] == ["metrics", "dlq-reaper"]
-    assert [child.id for child in up_tree(context(), ("heartbeat",), ("light",)).children] == ["heartbeat"]
+@pytest.mark.asyncio
+async def test_a_tree_has_only_the_requested_roles(context):
+    assert [child.id for child in up_tree(context, ("dlq-reaper",), ("light",)).children] == ["metrics", "dlq-reaper"]
+    assert [child.id for child in up_tree(context, ("heartbeat",), ("light",)).children] == ["heartbeat"]
 
 
-def test_metrics_sink_needs_a_port_and_serves_without_a_broker():
-    assert up_tree(context(), ("metrics-sink",), ()).children == ()
-    made = replace(context(), metrics=MetricsConfig(port=1))
+@pytest.mark.asyncio
+async def test_metrics_sink_needs_a_port_and_serves_without_a_broker(context):
+    assert up_tree(context, ("metrics-sink",), ()).children == ()
+    made = replace(context, metrics=MetricsConfig(port=1))
     endpoint, sink = up_tree(made, ("metrics-sink",), ()).children
     assert (endpoint.id, [child.id for child in endpoint.children]) == ("metrics-endpoint", ["endpoint"])
     assert [child.id for child in sink.children] == ["link", "sink", "control"]
 
 
-def test_an_interval_of_0_disables_reports():
-    made = replace(context(), metrics=MetricsConfig(interval_s=0))
+@pytest.mark.asyncio
+async def test_an_interval_of_0_disables_reports(context):
+    made = replace(context, metrics=MetricsConfig(interval_s=0))
     assert [child.id for child in up_tree(made, ("dlq-reaper",), ()).children] == ["dlq-reaper"]
 
 
-def test_roles_restart_with_their_link_and_pause_when_the_broker_is_unavailable():
-    for child in up_tree(context(), ("dlq-reaper", "tier-executor"), ("light",)).children[1:]:
+@pytest.mark.asyncio
+async def test_roles_restart_with_their_link_and_pause_when_the_broker_is_unavailable(context):
+    for child in up_tree(context, ("dlq-reaper", "tier-executor"), ("light",)).children[1:]:
         assert (child.strategy, child.exceeded, child.children[0].id) == ("rest_for_one", "pause", "link")
 
 
-def test_an_executor_has_time_to_drain_and_a_mailbox_for_all_deliveries():
-    made = context()
+@pytest.mark.asyncio
+async def test_an_executor_has_time_to_drain_and_a_mailbox_for_all_deliveries(context):
+    made = context
     for tier in made.tiers:
         [tree] = ROLES["tier-executor"].trees(made, (tier.name,))
         executor = tree.children[1]
@@ -68,9 +76,10 @@ def test_an_executor_has_time_to_drain_and_a_mailbox_for_all_deliveries():
         assert executor.mailbox >= 3 * config.prefetch(made.tiers) + 3 * len(made.tiers.smaller_than(tier.name))
 
 
-def test_an_unknown_tier_is_refused():
+@pytest.mark.asyncio
+async def test_an_unknown_tier_is_refused(context):
     with pytest.raises(NoTierFits, match="there are: light, medium, heavy"):
-        ROLES["tier-executor"].trees(context(), ("huge",))
+        ROLES["tier-executor"].trees(context, ("huge",))
 
 
 @pytest.mark.asyncio

@@ -22,8 +22,8 @@ from fogactors.errors import (
     TaskArgumentError,
 )
 from fogactors.runtime.boot import exit_code, report, run
-from fogactors.runtime.connect import part_for
-from fogactors.runtime.remote import Remote
+from fogactors.runtime.connect import wait_for_servers
+from fogactors.wire import Topology
 
 
 def caused(error: Exception, by: Exception) -> Exception:
@@ -70,8 +70,7 @@ async def test_a_stop_while_it_waits_for_the_broker_is_heard():
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(stop_soon, stop)
             with pytest.raises(StoppedAtBoot):
-                async with Remote.open(settings, part_for(settings, (), None), stop):
-                    pass
+                await wait_for_servers(settings, Topology(), stop)
 
 
 async def stop_soon(stop: anyio.Event) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import anyio
 import pytest
 
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
-from fogactors.runtime.connect import Embedded
 from fogactors.runtime.program import Program
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.task import Registry, task
@@ -45,9 +45,7 @@ async def test_an_executor_whose_connection_breaks_while_it_drains_does_not_come
             executor = programs[0].system.ref(EXECUTOR)
             tree = programs[0].system.supervisors[EXECUTOR.rpartition("/")[0]]
             await eventually(lambda: "stopping" in [each.state for each in tree.which_children()], "it drains")
-            services = programs[0].services
-            assert isinstance(services, Embedded)
-            services.broker.faults.drop_connections()
+            embedded_broker().faults.drop_connections()
             await recorder.wait_for(ActorExited, path="fogactors/tier-executor-light/link")
     assert not executor.is_alive
     assert len(recorder.of(ActorStarted, EXECUTOR)) == 1

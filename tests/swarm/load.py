@@ -225,12 +225,8 @@ def write_json(path: Path, value: object) -> None:
 
 async def _main(options: argparse.Namespace, settings: Settings) -> None:
     async with Program.start(settings, (), needs=("submitter",)) as program, program.submitter() as submitter:
-        store = program.services.store("check")
-        try:
-            tiers = program.context.tiers.names
-            await run(options.folder, submitter, store, tiers, options.rate, options.settle, again=options.again)
-        finally:
-            await store.close()
+        store, tiers = program.clients.store, program.context.tiers.names
+        await run(options.folder, submitter, store, tiers, options.rate, options.settle, again=options.again)
 
 
 if __name__ == "__main__":

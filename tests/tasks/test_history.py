@@ -12,6 +12,7 @@ from fogactors.journal import Journal
 from fogactors.messages import TaskMessage
 from fogactors.runtime.program import Program
 from fogactors.store import Keyspace, MemoryStore
+from fogactors.store.connect import embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
 from fogactors.wire.topology import DLX
@@ -113,5 +114,7 @@ async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
         bus = program.context.make_bus("test")
         await bus.open()
         await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))
-        await eventually(lambda: len(program.services.keyspace.letters) == 1, "the dead letter")
-    assert [(each.id, each.state) for each in await records(program.services.keyspace)] == [("foreign-1", "failed")]
+        await eventually(lambda: len(embedded_store(program.settings.store.url).letters) == 1, "the dead letter")
+    assert [(each.id, each.state) for each in await records(embedded_store(program.settings.store.url))] == [
+        ("foreign-1", "failed")
+    ]

@@ -12,7 +12,7 @@ import httpx2
 from playwright.async_api import async_playwright, expect
 
 from fogactors.config.settings import Settings
-from fogactors.runtime.program import tiers_of
+from fogactors.runtime.connect import tiers_of
 from fogactors.tasks.client.submitter import Submitter
 from tests.integration.fog import DEADLINE_S, connected, open_store
 from tests.integration.page import free_port

@@ -6,7 +6,7 @@ all executors are asked. A task that none of them holds is in a queue, in a dela
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
 
@@ -77,6 +77,7 @@ class Tracker:
         store: the store.
         result_ttl_s: how long the result of a cancelled task is kept, in seconds.
         now: returns the time of day.
+        open_bus: awaited before each command, for a bus that is connected on demand.
     """
 
     def __init__(
@@ -86,7 +87,9 @@ class Tracker:
         *,
         result_ttl_s: float = RESULT_TTL_S,
         now: Callable[[], datetime] = utc_now,
+        open_bus: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
+        self._open_bus = open_bus
         self._store = store
         self._commands = CommandClient(bus)
         self._result_ttl_s = result_ttl_s
@@ -214,6 +217,8 @@ class Tracker:
         def enough(replies: list[ControlReply]) -> bool:
             return any(_held(reply) is not None for reply in replies)
 
+        if self._open_bus is not None:
+            await self._open_bus()
         replies = await self._commands.ask(command, task_id=task_id, wait_s=wait_s, enough=enough)
         return next((held for held in map(_held, replies) if held is not None), None)
 

@@ -14,13 +14,8 @@ from fogactors.store.types import RESULT_TTL_S
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import DRAIN_S
-from fogactors.tasks.times import SETTLE_MARGIN_S
-from fogactors.tasks.times import TIME_LIMIT_S
-from fogactors.tasks.times import UNKNOWN_FOR_S
-from fogactors.tasks.times import utc_now
-from fogactors.timings import DEFAULT_TIMINGS
-from fogactors.timings import Timings
+from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, utc_now
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
 DRAIN_MARGIN_S: Final = 8.0

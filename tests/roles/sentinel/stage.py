@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -13,13 +13,15 @@ import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
 from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded.registry import register_broker
 from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import Settings
+from fogactors.config.settings import BusSettings, Settings, StoreSettings
 from fogactors.config.tables import DEFAULT_USERS, UserSettings
 from fogactors.core import ActorSystem, Backoff
 from fogactors.roles.sentinel import tree as node_sentinel
-from fogactors.runtime.connect import Embedded
+from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
+from fogactors.store.connect import embedded_store
 from fogactors.testing import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology
@@ -108,11 +110,11 @@ async def stage(
             await stream.send(b"\x00\x00\x11\x11" + lines.encode())
 
     listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
-    async with anyio.create_task_group() as tasks, MemoryBroker() as broker:
+    async with anyio.create_task_group() as tasks, MemoryBroker() as broker, AsyncExitStack() as stack:
         tasks.start_soon(listener.serve, answer)
         broker.declare(fog_topology())
-        services = Embedded(broker)
-        here.store = services.keyspace
+        url = register_broker(broker)
+        here.store = embedded_store(url)
         cluster = ClusterConfig(
             nodes=nodes,
             node=A,
@@ -121,9 +123,9 @@ async def stage(
             epmd_port=listener.extra(SocketAttribute.local_port),
             **{"lease_s": 1.0, "stop_wait_s": 2.0, **settings},
         )
-        context = replace(
-            role_context(Settings(cluster=cluster, users=users), services), timings=replace(timings, peer_poll_s=0.1)
-        )
+        config = Settings(bus=BusSettings(url=url), store=StoreSettings(url=url), cluster=cluster, users=users)
+        clients = await stack.enter_async_context(connect(config, "roles"))
+        context = replace(role_context(clients), timings=replace(timings, peer_poll_s=0.1))
         here.sentinel = node_sentinel.state_of(context, {"PATH": "/usr/bin:/bin"})
         tree = node_sentinel.tree(context, here.sentinel)
         here.tree = replace(tree, backoff=Backoff(first_s=0.05, max_s=0.1))

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import pytest
 
-from fogactors.bus import MemoryBroker
 from fogactors.cluster.config import ClusterConfig
 from fogactors.config.settings import Settings
 from fogactors.config.tables import DEFAULT_USERS
@@ -27,7 +26,7 @@ from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
 )
-from fogactors.runtime.connect import Embedded
+from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program, role_context
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
@@ -211,7 +210,8 @@ async def test_a_waiting_blank_node_announces_that_it_is_blank(tmp_path):
 
 async def test_no_branch_of_the_sentinel_escalates(tmp_path):
     settings = Settings(cluster=ClusterConfig(nodes=("a",), node="a", data_dir=str(tmp_path)))
-    tree = node_sentinel.tree(role_context(settings, Embedded(MemoryBroker())))
+    async with connect(settings, "roles") as clients:
+        tree = node_sentinel.tree(role_context(clients))
 
     assert all(spec.exceeded == "pause" for _, spec in walk(tree) if isinstance(spec, SupervisorSpec))
     assert tree.children[0].id == "server"  # stops last

@@ -1,0 +1,44 @@
+"""Broker clients by URL."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import anyio
+
+from fogactors.bus.base import Bus
+from fogactors.bus.embedded.client import MemoryBus
+from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.errors import ConfigError
+from fogactors.wire.url import MEMORY
+
+CLOSE_S: Final = 3.0
+ENVELOPE_BYTES: Final = 65_536
+
+
+def make_bus(url: str, name: str, max_payload: int) -> Bus:
+    """Return a client that is not connected yet.
+
+    Args:
+        url: An `amqp://`, `amqps://` or `memory://` URL.
+        name: The connection name that the broker shows.
+        max_payload: The size limit of application messages, in bytes. The caller enforces it. The bus accepts more,
+            because a dead letter contains the original message in base64.
+
+    Raises:
+        ConfigError: The URL is invalid.
+    """
+    max_body = 2 * max_payload + ENVELOPE_BYTES
+    if url.startswith(MEMORY):
+        return MemoryBus(embedded_broker(url), name=name, max_body=max_body)
+    if not url.startswith(("amqp://", "amqps://")):
+        raise ConfigError("a broker's URL begins with amqp://, amqps:// or memory://")
+    from fogactors.bus.amqp import AmqpBus  # This import is slow, and `memory://` does not need it.
+
+    return AmqpBus(url, name=name, max_body=max_body)
+
+
+async def close_bus(bus: Bus) -> None:
+    """Close a client within `CLOSE_S` seconds, even if the caller is cancelled."""
+    with anyio.move_on_after(CLOSE_S, shield=True):
+        await bus.close()
