@@ -5,10 +5,11 @@ The asynchronous classes of the same names do the work, in an event loop in a th
 
 from fogactors.blocking.compat.client import MessageQueueClient
 from fogactors.blocking.compat.wrappers import EventBus, RPCClient, RPCServer, TaskQueue
-from fogactors.blocking.events import Subscription
-from fogactors.blocking.handle import Handle
+from fogactors.blocking.events import BlockingSubscription as Subscription
+from fogactors.blocking.handle import BlockingHandle as Handle
 from fogactors.blocking.program import run
-from fogactors.messaging.compat import Task, TaskStatus
+from fogactors.messaging.compat import CompatTask as Task
+from fogactors.messaging.compat import TaskStatus
 from fogactors.messaging.event import Event
 from fogactors.messaging.taskqueue import QueueTask
 from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip

@@ -13,14 +13,13 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar, Unpack
 
-from fogactors.blocking.facade import Face, options_of
+from fogactors.blocking.facade import Facade, options_of
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.calls import Function
 from fogactors.errors import ConfigError
 from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern
 from fogactors.messaging.events import EventBus as AsyncEventBus
-from fogactors.messaging.events import EventBusOptions, SubscribeOptions
-from fogactors.messaging.events import Subscription as AsyncSubscription
+from fogactors.messaging.events import EventBusOptions, SubscribeOptions, Subscription
 from fogactors.wire.topology import Binding, Queue, Topology
 
 PERSISTENT: Final = 2
@@ -37,7 +36,7 @@ class Properties(Protocol):
     def correlation_id(self) -> str | None: ...
 
 
-class Subscription:
+class BlockingSubscription:
     """What `EventBus.subscribe` returns.
 
     Attributes:
@@ -45,7 +44,7 @@ class Subscription:
         stats: counts of this process since it subscribed.
     """
 
-    def __init__(self, bus: EventBus, inner: AsyncSubscription, handler: Callable[..., Any]) -> None:
+    def __init__(self, bus: EventBus, inner: Subscription, handler: Callable[..., Any]) -> None:
         self.pattern, self.group, self.queue, self.stats = inner.pattern, inner.group, inner.queue, inner.stats
         self.inner = inner
         self.handler = handler
@@ -60,7 +59,7 @@ class Subscription:
 
 
 @dataclass(eq=False, repr=False)
-class EventBus(Face[AsyncEventBus], EventBusOptions):
+class EventBus(Facade[AsyncEventBus], EventBusOptions):
     """Publishes events and subscribes to them: `with EventBus(url, source="fabrication") as bus`, or `bus.connect()`
     and `bus.disconnect()`.
 
@@ -82,12 +81,12 @@ class EventBus(Face[AsyncEventBus], EventBusOptions):
         self._default_group = re.sub(r"[^A-Za-z0-9_-]", "-", self.source)[:GROUP_LIMIT]
         options = options_of(EventBusOptions, self)
         self._bus = AsyncEventBus(broker_url(self.url), source=self.source, **options)
-        self._subscriptions: list[Subscription] = []
+        self._subscriptions: list[BlockingSubscription] = []
 
     def __repr__(self) -> str:
         return f"EventBus of {self.source}"
 
-    def _make(self) -> AsyncEventBus:
+    def _create(self) -> AsyncEventBus:
         self._subscriptions = []
         return copy(self._bus)
 
@@ -122,7 +121,7 @@ class EventBus(Face[AsyncEventBus], EventBusOptions):
         group: str | None = "",
         data_type: type[T] | None = None,
         **options: Unpack[SubscribeOptions],
-    ) -> Subscription:
+    ) -> BlockingSubscription:
         """Call a handler in a thread for each event whose type fits, as `fogactors.EventBus.subscribe`.
 
         Handlers are called from now on; `start_consuming` only waits.
@@ -137,11 +136,11 @@ class EventBus(Face[AsyncEventBus], EventBusOptions):
         inner = self.ask(
             lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
         )
-        subscription = Subscription(self, inner, handler)
+        subscription = BlockingSubscription(self, inner, handler)
         self._subscriptions.append(subscription)
         return subscription
 
-    def unsubscribe(self, subscription: Subscription, *, forget: bool = False) -> None:
+    def unsubscribe(self, subscription: BlockingSubscription, *, forget: bool = False) -> None:
         """End a subscription, as `fogactors.EventBus.unsubscribe`. `forget` deletes the group's queue."""
         self.ask(lambda bus: bus.unsubscribe(subscription.inner, forget=forget))
         if subscription in self._subscriptions:

@@ -20,14 +20,14 @@ from weakref import WeakSet
 
 import anyio
 
-from fogactors.blocking.loop import Loop, after_fork, check_thread, current
+from fogactors.blocking.loop import LoopThread, after_fork, check_thread, current
 from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
 
 EXIT_S: Final = 20.0
 """How long disconnecting may take at the end of the program. Running handlers have 10 s of it."""
-LOOP_S: Final = 2.0
-LOOK_S: Final = 1.0
+LOOP_STOP_S: Final = 2.0
+POLL_S: Final = 1.0
 """How often a wait in another thread checks whether the main thread has ended."""
 
 A = TypeVar("A")
@@ -35,10 +35,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("fogactors.blocking")
-_within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors blocking face", default=None)
+_within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors blocking facade", default=None)
 
 
-class Wait:
+class StopWaiter:
     """A wait that ends by a signal, by another thread, or because its connection was closed. `what`: for the log."""
 
     def __init__(self, what: str) -> None:
@@ -59,7 +59,7 @@ class Wait:
         in_main = threading.current_thread() is threading.main_thread()
         while True:
             try:
-                reason = self._reasons.get(timeout=None if in_main else LOOK_S)
+                reason = self._reasons.get(timeout=None if in_main else POLL_S)
                 break
             except Empty:
                 if not threading.main_thread().is_alive():  # Python waits for this thread
@@ -80,16 +80,16 @@ def like(
     return lambda blocking: update_wrapper(blocking, method)
 
 
-class _Held(Generic[A]):
+class _OpenContext(Generic[A]):
     """One `async with`, entered and left by the same task of the loop."""
 
-    def __init__(self, loop: Loop, opens: AbstractAsyncContextManager[A], owner: object) -> None:
+    def __init__(self, loop: LoopThread, opens: AbstractAsyncContextManager[A], owner: object) -> None:
         self.loop = loop
         self._opens = opens
         self._owner = owner
-        self.is_leaving = False
+        self.is_closing = False
         self._opened: Future[A] = Future()
-        self._leave: anyio.Event
+        self._closing: anyio.Event
         # In a new context: the connection does not belong to the conversation of the handler that first uses it.
         self._task = contextvars.Context().run(loop.start, self._hold)
         self._task.add_done_callback(self._ended)
@@ -106,34 +106,34 @@ class _Held(Generic[A]):
             return None
         if self._task.cancelled():
             return BusUnavailable("the thread of the event loop has ended")
-        return _plain(self._task.exception() or BusUnavailable("it was closed"))
+        return _unwrap(self._task.exception() or BusUnavailable("it was closed"))
 
-    def when_ended(self, call: Callable[[], None]) -> None:
+    def on_closed(self, call: Callable[[], None]) -> None:
         self._task.add_done_callback(lambda _: call())
 
-    def leave(self) -> Future[None]:
+    def close(self) -> Future[None]:
         """Begin to close it, and return the future of its end. Running handlers can use it until then."""
-        self.is_leaving = True
+        self.is_closing = True
         with suppress(BusUnavailable):  # the thread has ended, and the connection with it
             self.loop.start(self._set)
         return self._task
 
     async def _set(self) -> None:
-        self._leave.set()
+        self._closing.set()
 
     async def _hold(self) -> None:
         _within.set(self._owner)  # handlers are called in copies of this context
-        self._leave = anyio.Event()
+        self._closing = anyio.Event()
         async with self._opens as inner:
             self._opened.set_result(inner)
-            await self._leave.wait()
+            await self._closing.wait()
 
     def _ended(self, _: object) -> None:
         if not self._opened.done():
             self._opened.set_exception(self.error)
 
 
-class Face(Generic[A]):
+class Facade(Generic[A]):
     """A blocking class over an asynchronous one, `A`.
 
     Methods may be called from any thread and from handlers, unless they say otherwise. The first one that needs the
@@ -147,13 +147,13 @@ class Face(Generic[A]):
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._held: _Held[A] | None = None
-        self._waits: set[Wait] = set()
-        self._asked: str | None = None
+        self._held: _OpenContext[A] | None = None
+        self._waits: set[StopWaiter] = set()
+        self._stop_reason: str | None = None
         self._is_disconnected = False
-        _faces.add(self)
+        _facades.add(self)
 
-    def _make(self) -> AbstractAsyncContextManager[A]:
+    def _create(self) -> AbstractAsyncContextManager[A]:
         """Return a new asynchronous object, which is not open yet."""
         raise NotImplementedError
 
@@ -172,13 +172,13 @@ class Face(Generic[A]):
             raise ConfigError(f"{self!r} is being connected, and waits for the code that uses it here")
         with self._lock:
             held = self._held
-            if held is not None and held.loop is loop and held.error is None and not held.is_leaving:
+            if held is not None and held.loop is loop and held.error is None and not held.is_closing:
                 return
             if held is not None and held.loop.pid != os.getpid():
                 _inherited.append(held)
-            self._held = self._asked = None
+            self._held = self._stop_reason = None
             self._is_disconnected = False
-            self._held = _Held(loop, self._make(), self)
+            self._held = _OpenContext(loop, self._create(), self)
 
     def disconnect(self) -> None:
         """Let running handlers finish, for up to 10 s, then disconnect. Does nothing without a connection.
@@ -195,7 +195,7 @@ class Face(Generic[A]):
             if held is None or held.loop.pid != os.getpid():
                 self._held = None
                 return
-            ended = held.leave()
+            ended = held.close()
         self.stop("it was disconnected")
         try:
             held.loop.wait(ended)
@@ -227,59 +227,59 @@ class Face(Generic[A]):
     def stop(self, reason: str = "asked to") -> None:
         """Let `start_consuming`, `start_worker` or `start` return once running handlers have finished; without such a
         call, the next one. May be called by another thread, a handler, or a signal handler."""
-        self._asked = reason  # first: a wait that begins now checks it after joining `_waits`
+        self._stop_reason = reason  # first: a wait that begins now checks it after joining `_waits`
         waits = tuple(self._waits)
         for wait in waits:
             wait.stop(reason)
         if waits:
-            self._asked = None
+            self._stop_reason = None
 
     @contextmanager
-    def _blocking(self, what: str) -> Generator[Wait]:
+    def _blocking(self, what: str) -> Generator[StopWaiter]:
         """Provide a wait that ends by signals and with the connection."""
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(f"{self!r}: {what} in a handler would never return; call it in the main thread")
-        wait = Wait(f"{what} of {self!r}")
+        wait = StopWaiter(f"{what} of {self!r}")
         with wait.listening():
             self._waits.add(wait)
             try:
-                if self._asked is not None:
-                    wait.stop(self._asked)
-                    self._asked = None
-                held.when_ended(lambda: wait.stop("its connection was closed"))
+                if self._stop_reason is not None:
+                    wait.stop(self._stop_reason)
+                    self._stop_reason = None
+                held.on_closed(lambda: wait.stop("its connection was closed"))
                 yield wait
             except FogError:
-                if not self._is_left(held):
+                if not self._was_disconnected(held):
                     raise  # otherwise it was disconnected while it began, which is a normal end
             finally:
                 self._waits.discard(wait)
-        if held.error is not None and not self._is_left(held):
-            raise self._gone(held)
+        if held.error is not None and not self._was_disconnected(held):
+            raise self._connection_lost(held)
 
     # -- calls
 
-    def _connected(self) -> _Held[A]:
+    def _connected(self) -> _OpenContext[A]:
         """Return the connection; make it at the first use. Raises `ConfigError` after `disconnect()`."""
         held = self._held
         if (held is None and not self._is_disconnected) or (held is not None and held.loop.pid != os.getpid()):
             self.connect()
             held = self._held
-        if held is None or (held.is_leaving and held.error is not None):
+        if held is None or (held.is_closing and held.error is not None):
             check_thread()
             raise self._not_connected()
         if held.error is not None:
-            raise self._gone(held)
+            raise self._connection_lost(held)
         return held
 
-    def _is_left(self, held: _Held[A]) -> bool:
+    def _was_disconnected(self, held: _OpenContext[A]) -> bool:
         """Return whether another thread has disconnected it."""
-        return held.is_leaving or self._held is not held
+        return held.is_closing or self._held is not held
 
     def _not_connected(self) -> ConfigError:
         return ConfigError(f"{self!r} is disconnected; call connect() to use it again")
 
-    def _gone(self, held: _Held[A]) -> BusUnavailable:
+    def _connection_lost(self, held: _OpenContext[A]) -> BusUnavailable:
         return BusUnavailable(f"{self!r} has lost its connection for good: {held.error}; connect() anew")
 
     def ask(self, function: Callable[[A], Awaitable[T]]) -> T:
@@ -288,7 +288,7 @@ class Face(Generic[A]):
         try:
             return held.loop.call(function, held.inner)
         except (ActorError, ConfigError, RuntimeError) as error:
-            if self._is_left(held):  # at this moment, by another thread
+            if self._was_disconnected(held):  # at this moment, by another thread
                 raise self._not_connected() from error
             raise
 
@@ -300,7 +300,7 @@ class Face(Generic[A]):
         try:
             held.loop.call(function, held.inner)
         except (FogError, RuntimeError):
-            if not self._is_left(held):
+            if not self._was_disconnected(held):
                 raise
 
     def _forked(self) -> None:
@@ -308,13 +308,13 @@ class Face(Generic[A]):
         self._waits.clear()
 
 
-def _plain(error: BaseException) -> BaseException:
+def _unwrap(error: BaseException) -> BaseException:
     """Return the only error in a group, instead of the group."""
     causes = leaves(error)
     return causes[0] if len(causes) == 1 else error
 
 
-_faces: WeakSet[Face[Any]] = WeakSet()
+_facades: WeakSet[Facade[Any]] = WeakSet()
 _inherited: list[object] = []
 """Connections of the parent process. They are kept, because their finalizers would close what the parent uses."""
 
@@ -322,25 +322,25 @@ _inherited: list[object] = []
 def _at_exit() -> None:
     """Disconnect at the end of the program, so that running handlers finish."""
     deadline = time.monotonic() + EXIT_S
-    loops: set[Loop] = set()
-    ending: list[tuple[Face[Any], Future[None]]] = []
-    for face in tuple(_faces):
-        held = face._held  # pyright: ignore[reportPrivateUsage]
+    loops: set[LoopThread] = set()
+    ending: list[tuple[Facade[Any], Future[None]]] = []
+    for facade in tuple(_facades):
+        held = facade._held  # pyright: ignore[reportPrivateUsage]
         if held is not None and held.loop.is_alive:
             loops.add(held.loop)
-            ending.append((face, held.leave()))
-    for face, ended in ending:
+            ending.append((facade, held.close()))
+    for facade, ended in ending:
         try:
             ended.result(max(0.0, deadline - time.monotonic()))
         except Exception as error:
-            _log.warning("%r did not disconnect at the end of the program: %s", face, error or "no time was left")
+            _log.warning("%r did not disconnect at the end of the program: %s", facade, error or "no time was left")
     for loop in loops:
-        loop.stop(LOOP_S)
+        loop.stop(LOOP_STOP_S)
 
 
 def _forked() -> None:
-    for face in tuple(_faces):
-        face._forked()  # pyright: ignore[reportPrivateUsage]
+    for facade in tuple(_facades):
+        facade._forked()  # pyright: ignore[reportPrivateUsage]
 
 
 atexit.register(_at_exit)

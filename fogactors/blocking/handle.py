@@ -15,21 +15,21 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-class Asks(Protocol):
+class TaskFacade(Protocol):
     """A blocking object that can ask for tasks."""
 
     def ask(self, function: Callable[[tasks.TaskClient], Awaitable[T]]) -> T: ...
 
 
-class Handle(str, Generic[R]):
+class BlockingHandle(str, Generic[R]):
     """A submitted task: its id, as text, with methods. They do and raise what those of `fogactors.Handle` do."""
 
-    _asks: Asks
+    _facade: TaskFacade
     _handle: tasks.Handle[R]
 
-    def __new__(cls, asks: Asks, handle: tasks.Handle[R]) -> Self:
+    def __new__(cls, facade: TaskFacade, handle: tasks.Handle[R]) -> Self:
         self = super().__new__(cls, handle.id)
-        self._asks = asks
+        self._facade = facade
         self._handle = handle
         return self
 
@@ -77,11 +77,11 @@ class Handle(str, Generic[R]):
         """End the task as `cancelled`, wherever it is."""
         return self._ask(lambda handle: handle.cancel())
 
-    def _ask(self, question: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
-        return self._asks.ask(lambda submitter: question(self._handle.of(submitter)))
+    def _ask(self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
+        return self._facade.ask(lambda submitter: function(self._handle.of(submitter)))
 
 
-class FlowHandle(Handle[R]):
+class BlockingFlowHandle(BlockingHandle[R]):
     """A submitted flow. The methods do and raise what those of `fogactors.FlowHandle` do."""
 
     def steps(self) -> list[StepStatus]:

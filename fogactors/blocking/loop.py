@@ -31,7 +31,7 @@ T = TypeVar("T")
 _log: Final = logging.getLogger("fogactors.blocking")
 
 
-class Loop:
+class LoopThread:
     """A thread with an event loop. `pid`: its process; a forked process does not have the thread.
 
     Raises:
@@ -124,17 +124,17 @@ class Loop:
 
 
 _lock = threading.Lock()
-_loop: Loop | None = None
-_inherited: list[Loop | None] = []
+_loop: LoopThread | None = None
+_inherited: list[LoopThread | None] = []
 
 
-def current() -> Loop:
-    """Return the loop of this process; start it at the first use. Raises as `Loop` and `check_thread`."""
+def current() -> LoopThread:
+    """Return the loop of this process; start it at the first use. Raises as `LoopThread` and `check_thread`."""
     global _loop
     check_thread()
     with _lock:
         if _loop is None or not _loop.is_alive:
-            _loop = Loop()
+            _loop = LoopThread()
         return _loop
 
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, overload
 
 from fogactors.blocking.events import check_plain
-from fogactors.blocking.facade import Face, options_of
+from fogactors.blocking.facade import Facade, options_of
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.messaging.rpc_client import RPCClient as AsyncRPCClient
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 @dataclass(eq=False, repr=False)
-class RPCServer(Face[Session], RPCServerOptions):
+class RPCServer(Facade[Session], RPCServerOptions):
     """A service: one function that other programs can call. `connect()`, `register_handler(fn)`, `start()`.
 
     Args:
@@ -53,7 +53,7 @@ class RPCServer(Face[Session], RPCServerOptions):
     def __repr__(self) -> str:
         return f"RPCServer of {self.service}"
 
-    def _make(self) -> AbstractAsyncContextManager[Session]:
+    def _create(self) -> AbstractAsyncContextManager[Session]:
         return Session.open(broker_url(self.url), self.name or self.service, timeout=self.connect_timeout_s)
 
     def register_handler(self, fn: F) -> F:
@@ -93,7 +93,7 @@ class RPCServer(Face[Session], RPCServerOptions):
         return server
 
 
-class RPCClient(Face[AsyncRPCClient]):
+class RPCClient(Facade[AsyncRPCClient]):
     """Calls services: `with RPCClient(url) as client`. Threads may share it, and do not wait for each other.
 
     Args:
@@ -121,7 +121,7 @@ class RPCClient(Face[AsyncRPCClient]):
     def __repr__(self) -> str:
         return f"RPCClient {self._client.name}"
 
-    def _make(self) -> AsyncRPCClient:
+    def _create(self) -> AsyncRPCClient:
         return copy(self._client)
 
     @overload

@@ -16,8 +16,8 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar, Unpack
 
 from fogactors.blocking.events import check_durable, check_plain
-from fogactors.blocking.facade import Face, like, options_of
-from fogactors.blocking.handle import Handle
+from fogactors.blocking.facade import Facade, like, options_of
+from fogactors.blocking.handle import BlockingHandle
 from fogactors.blocking.program import broker_url
 from fogactors.messaging.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
 from fogactors.messaging.taskqueue import TaskQueue as AsyncTaskQueue
@@ -28,7 +28,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 @dataclass(eq=False, repr=False)
-class TaskQueue(Face[AsyncTaskQueue], TaskQueueOptions):
+class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
     """A queue of tasks: `connect()`, then `submit` to it, or `register_handler` and `start_worker`.
 
     Args:
@@ -49,18 +49,18 @@ class TaskQueue(Face[AsyncTaskQueue], TaskQueueOptions):
     def __repr__(self) -> str:
         return f"TaskQueue {self.name}"
 
-    def _make(self) -> AsyncTaskQueue:
+    def _create(self) -> AsyncTaskQueue:
         return copy(self._queue)  # with the same handlers, also those that are registered later
 
     # -- submitting
 
     @like(AsyncTaskQueue.submit)
-    def submit(self, *args: Any, **options: Any) -> Handle[Any]:
-        return Handle(self, self.ask(lambda queue: queue.submit(*args, **options)))
+    def submit(self, *args: Any, **options: Any) -> BlockingHandle[Any]:
+        return BlockingHandle(self, self.ask(lambda queue: queue.submit(*args, **options)))
 
-    def handle(self, task_id: str) -> Handle[Any]:
+    def handle(self, task_id: str) -> BlockingHandle[Any]:
         """Return the handle of a task that was submitted elsewhere or earlier."""
-        return Handle(self, self._queue.handle(task_id))
+        return BlockingHandle(self, self._queue.handle(task_id))
 
     def size(self) -> int:
         """Return how many tasks wait, without delayed ones and those that a worker has fetched."""

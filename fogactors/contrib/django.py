@@ -41,7 +41,7 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from msgspec import Raw, Struct
 
 from fogactors import Context, RetryPolicy, Service, messages, use
-from fogactors.blocking.facade import Face
+from fogactors.blocking.facade import Facade
 from fogactors.calls import brief, error_info, from_json, read_signature, to_json
 from fogactors.config.settings import Settings
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
@@ -177,7 +177,7 @@ class States:
         return record.name, from_json(record.value, State), await self._store.result(id)
 
 
-class Site(Face[States]):
+class Site(Facade[States]):
     """The service of a site, and the way to it for every thread: Django makes a backend for each of them."""
 
     def __init__(self, name: str, url: str | None, store: str | None) -> None:
@@ -194,7 +194,7 @@ class Site(Face[States]):
             yield States(clients.store, clients.settings)
 
     @asynccontextmanager
-    async def _make(self) -> AsyncIterator[States]:
+    async def _create(self) -> AsyncIterator[States]:
         async with self.service, asynccontextmanager(self._open_states)() as states:
             yield states
 

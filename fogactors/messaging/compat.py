@@ -11,7 +11,7 @@ from uuid import uuid4
 
 
 class TaskStatus(Enum):
-    """The status of a `Task`. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task."""
+    """The status of a `CompatTask`. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task."""
 
     PENDING = "pending"
     PROCESSING = "processing"
@@ -21,7 +21,7 @@ class TaskStatus(Enum):
 
 
 @dataclass
-class Task:
+class CompatTask:
     """A task as plain data. Handlers receive the subclass `QueueTask`.
 
     Attributes:
@@ -48,16 +48,16 @@ class Task:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes as a dictionary, with the status as a string."""
-        return {each.name: getattr(self, each.name) for each in fields(Task)} | {"status": self.status.value}
+        return {each.name: getattr(self, each.name) for each in fields(CompatTask)} | {"status": self.status.value}
 
     @staticmethod
-    def from_dict(data: Mapping[str, Any]) -> Task:
+    def from_dict(data: Mapping[str, Any]) -> CompatTask:
         """Create a task from the output of `to_dict`, ignoring unknown keys.
 
         Raises:
             TypeError: `task_type` or `data` is missing.
             ValueError: The status is unknown.
         """
-        task = Task(**{each.name: data[each.name] for each in fields(Task) if each.name in data})
+        task = CompatTask(**{each.name: data[each.name] for each in fields(CompatTask) if each.name in data})
         task.status = TaskStatus(task.status)
         return task

@@ -31,7 +31,7 @@ from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, To
 from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.subscriber import EventHandler, EventStats, Seen, SubscriptionSpec, child
+from fogactors.messaging.subscriber import Deduplicator, EventHandler, EventStats, SubscriptionSpec, child
 from fogactors.store.connect import close_store, make_store
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
@@ -277,7 +277,7 @@ class EventBus(Connected, EventBusOptions):
             retry=retry,
             concurrency=concurrency,
             prefetch=prefetch,
-            seen=Seen(f"event {name}", self.dedup_window_s, self._store if name else None),
+            seen=Deduplicator(f"event {name}", self.dedup_window_s, self._store if name else None),
             source=self.source,
             topology=Topology(queues=(Queue(name),), bindings=(binding,)) if is_ours else Topology(),
             bindings=((self.exchange, pattern),),

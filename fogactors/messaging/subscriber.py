@@ -121,7 +121,7 @@ class EventHandler:
         return TimeLimitExceeded(f"{self.name} ran longer than {self.timeout:g} s{still_running}")
 
 
-class Seen:
+class Deduplicator:
     """The events that one subscription has handled, used to drop duplicates.
 
     Memory is enough for a group of one process. Several processes share their events through the store, at two calls
@@ -248,7 +248,7 @@ class SubscriptionSpec:
     retry: RetryPolicy
     concurrency: int
     prefetch: int
-    seen: Seen
+    seen: Deduplicator
     source: str
     topology: Topology
     bindings: tuple[tuple[str, str], ...]

@@ -82,7 +82,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
 
 
 @dataclass(eq=False, repr=False)
-class QueueTask(compat.Task, ProgressReporter, Generic[T]):
+class QueueTask(compat.CompatTask, ProgressReporter, Generic[T]):
     """A task as its handler sees it.
 
     Attributes:

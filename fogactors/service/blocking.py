@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
-from fogactors.blocking.facade import Face
-from fogactors.blocking.handle import FlowHandle, Handle
+from fogactors.blocking.facade import Facade
+from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.blocking.loop import check_thread
 from fogactors.calls import from_json
 from fogactors.errors import FogError
@@ -28,7 +28,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class BlockingService(Face["Service"]):
+class BlockingService(Facade["Service"]):
     """A service whose methods block. They may be called from any thread, and connect at the first use.
 
     The connection is closed at the end of the program, or by `disconnect()`. The methods raise what those of `Service`
@@ -42,7 +42,7 @@ class BlockingService(Face["Service"]):
     def __repr__(self) -> str:
         return f"service {self._service.name}"
 
-    def _make(self) -> AbstractAsyncContextManager[Service]:
+    def _create(self) -> AbstractAsyncContextManager[Service]:
         return self._service
 
     def connect(self) -> None:
@@ -63,19 +63,19 @@ class BlockingService(Face["Service"]):
                 raise loop_blocked() from None
             return returned.result()
 
-    def _restore_handle(self, stored: bytes, call: partial[Any]) -> Handle[Any]:
+    def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         handle = call.args[0].restore_handle(from_json(stored, str), self._service)
-        return FlowHandle(self, handle) if isinstance(call.args[0], Flow) else Handle(self, handle)
+        return BlockingFlowHandle(self, handle) if isinstance(call.args[0], Flow) else BlockingHandle(self, handle)
 
     @overload
-    def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
+    def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
     @overload
-    def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]: ...
     @step_decoder(_restore_handle)
-    def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+    def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]:
         """Publish a call of a task; returns when the broker has it. Or submit a flow, as `Flow.submit` does."""
         if not isinstance(task, Flow):
-            return Handle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
+            return BlockingHandle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
         submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
         try:
             for batch in submission.batches():  # here, because a generator may only work in this thread
@@ -84,21 +84,21 @@ class BlockingService(Face["Service"]):
             with suppress(FogError):
                 self.ask(lambda _, error=error: submission.abort(error))
             raise
-        return FlowHandle(self, submission.handle(self._service))
+        return BlockingFlowHandle(self, submission.handle(self._service))
 
     @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
-    def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+    def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
         """Publish many calls, such as `charge.call(order) for order in orders`; returns when the broker has all."""
         ready = list(calls)  # here, because a generator may only work in this thread
-        return [Handle(self, handle) for handle in self.ask(lambda service: service.submit_many(ready))]
+        return [BlockingHandle(self, handle) for handle in self.ask(lambda service: service.submit_many(ready))]
 
-    def handle(self, task_id: str) -> Handle[Any]:
+    def handle(self, task_id: str) -> BlockingHandle[Any]:
         """Return the handle of a task that was submitted elsewhere or earlier."""
-        return Handle(self, self._service.handle(task_id))
+        return BlockingHandle(self, self._service.handle(task_id))
 
-    def flow(self, flow_id: str) -> FlowHandle[Any]:
+    def flow(self, flow_id: str) -> BlockingFlowHandle[Any]:
         """Return the handle of a flow that was submitted elsewhere or earlier."""
-        return FlowHandle(self, self._service.flow(flow_id))
+        return BlockingFlowHandle(self, self._service.flow(flow_id))
 
     def publish(self, event_type: str, data: Any = None) -> Event[Any]:
         """Publish an event to all that subscribe to its type; returns when the broker has it."""

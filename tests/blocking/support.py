@@ -1,4 +1,4 @@
-"""What the tests of the blocking face share."""
+"""What the tests of the blocking facade share."""
 
 from __future__ import annotations
 

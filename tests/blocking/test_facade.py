@@ -13,8 +13,8 @@ import anyio.to_thread
 import pytest
 
 from fogactors.blocking import EventBus, RPCClient, RPCServer, TaskQueue
-from fogactors.blocking.facade import Wait
-from fogactors.blocking.loop import Loop, current
+from fogactors.blocking.facade import StopWaiter
+from fogactors.blocking.loop import LoopThread, current
 from fogactors.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
 from tests.support.polling import eventually_sync
@@ -40,7 +40,7 @@ def test_the_environment_completes_the_url(url: str | None, environment: dict[st
     assert broker_url(url, environment) == expected
 
 
-def faces() -> list[Any]:
+def facades() -> list[Any]:
     url = f"memory://{word()}"
     server = RPCServer(url, "math.rpc")
     server.register_handler(repr)
@@ -48,15 +48,15 @@ def faces() -> list[Any]:
 
 
 def test_calls_after_disconnect_say_that_it_is_disconnected():
-    bus, client, server = faces()
+    bus, client, server = facades()
     calls = (lambda: bus.publish("a.b"), lambda: bus.subscribe("#", print), bus.start_consuming)
     calls = (*calls, lambda: client.call("math.rpc", 1), server.start)
     for _ in range(2):
-        for face in (bus, client, server):
-            face.disconnect()  # harmless
-            face.stop()
-            face.connect()
-            face.disconnect()
+        for facade in (bus, client, server):
+            facade.disconnect()  # harmless
+            facade.stop()
+            facade.connect()
+            facade.disconnect()
         for each in calls:
             with pytest.raises(ConfigError, match=r"is disconnected; call connect\(\) to use it again"):
                 each()
@@ -97,10 +97,10 @@ def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(backend: B
 
 @pytest.mark.asyncio
 async def test_blocking_calls_are_refused_in_a_thread_with_an_event_loop():
-    bus, client, server = faces()
-    for face in (bus, client, server):
+    bus, client, server = facades()
+    for facade in (bus, client, server):
         with pytest.raises(ConfigError, match="would block the event loop"):
-            face.connect()
+            facade.connect()
     await anyio.to_thread.run_sync(bus.connect)
     with pytest.raises(ConfigError, match="would block the event loop"):
         bus.publish("a.b")
@@ -113,7 +113,7 @@ async def test_blocking_calls_are_refused_in_a_thread_with_an_event_loop():
 
 @pytest.mark.parametrize("delay_s", [0, 0.001, 0.003, 0.01, None])
 def test_disconnect_ends_blocking_calls_that_wait_or_begin(delay_s: float | None):
-    bus, client, server = faces()
+    bus, client, server = facades()
     queue = TaskQueue(f"memory://{word()}", "research.tasks")
     queue.register_handler("work", print)
     with bus, client, server, queue:
@@ -159,7 +159,7 @@ def test_ctrl_c_cancels_the_interrupted_call():
 
 
 def test_a_loop_that_is_stopped_ends_its_thread():
-    loop = Loop()
+    loop = LoopThread()
     loop.stop(10)
     assert not loop.is_alive
     loop.stop(10)  # it is
@@ -173,7 +173,7 @@ def test_a_loop_that_is_stopped_ends_its_thread():
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_stops_all_waits_and_signal_handlers_are_restored(number: signal.Signals):
     before = signal.getsignal(number)
-    bus, _, server = faces()
+    bus, _, server = facades()
     with bus, server:
         bus.subscribe("#", print)
         thread = Worker(server.start)
@@ -191,7 +191,7 @@ def test_a_signal_stops_all_waits_and_signal_handlers_are_restored(number: signa
 
 def test_a_signal_handler_of_the_program_is_kept():
     got: list[int] = []
-    wait = Wait("a test")
+    wait = StopWaiter("a test")
 
     def handler(number: int, frame: object) -> None:
         got.append(number)
@@ -212,7 +212,7 @@ def test_a_signal_handler_of_the_program_is_kept():
 
 def test_a_signal_at_any_moment_of_a_wait_stops_it():
     for delay_s in (0.0001, 0.001, 0.01):
-        wait = Wait("a test")
+        wait = StopWaiter("a test")
         with wait.listening():
             timer = threading.Timer(delay_s, signal.pthread_kill, (threading.main_thread().ident, signal.SIGTERM))
             began = time.monotonic()

@@ -1,4 +1,4 @@
-"""The blocking face when a real broker is down, restarts or refuses; in this process and as programs of a user."""
+"""The blocking facade when a real broker is down, restarts or refuses; in this process and as programs of a user."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.services
 # -- at connect
 
 
-def faces(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
+def facades(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
     return [
         EventBus(url, "shop", connect_timeout_s=timeout),
         RPCClient(url, connect_timeout_s=timeout),
@@ -42,13 +42,13 @@ def faces(url: str, timeout: float) -> list[EventBus | RPCClient | RPCServer]:
 
 def test_connect_waits_for_a_broker_that_is_down_and_no_longer_than_it_should(rabbit: BlockingBackend):
     rabbit.down()
-    for face in faces(rabbit.url, 0.5):
+    for facade in facades(rabbit.url, 0.5):
         began = time.monotonic()
         with pytest.raises(BusUnavailable, match=r"waited 0\.5 s") as raised:
-            face.connect()
+            facade.connect()
         assert 0.4 < time.monotonic() - began < 5
         assert_one_line(raised.value)
-        assert not face.is_connected
+        assert not facade.is_connected
     bus = EventBus(rabbit.url, "shop", connect_timeout_s=20)
     connecting = Worker(bus.connect)
     rabbit.up()
@@ -61,10 +61,10 @@ def test_a_refused_connection_is_an_error_at_once_without_the_password(services:
     nowhere = services.in_vhost("/nowhere").amqp_url
     wrong = services.as_user("kitty", "a-wrong-secret").amqp_url
     for url in (wrong, nowhere):
-        for face in faces(url, 20):
+        for facade in facades(url, 20):
             began = time.monotonic()
             with pytest.raises(AccessRefused) as raised:
-                face.connect()
+                facade.connect()
             assert time.monotonic() - began < 10
             assert_one_line(raised.value)
             assert "a-wrong-secret" not in str(raised.value)

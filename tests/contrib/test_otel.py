@@ -184,7 +184,7 @@ def test_only_the_otel_module_needs_opentelemetry():
 # -- with OpenTelemetry
 
 
-def test_spans_nest_through_the_blocking_face_threads_events_and_calls(spans: Spans):
+def test_spans_nest_through_the_blocking_facade_threads_events_and_calls(spans: Spans):
     with shop.blocking, tracer.start_as_current_span("request"):
         shop.blocking.submit(order).result(timeout=30)
     root = "request > send order > process order"

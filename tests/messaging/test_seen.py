@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from fogactors.messaging.subscriber import Seen
+from fogactors.messaging.subscriber import Deduplicator
 from fogactors.store import Keyspace, MemoryStore
 from fogactors.testing import FakeClock
 
@@ -19,9 +19,9 @@ def seen(
     *,
     window_s: float = 60,
     most: int = 100,
-) -> Seen:
+) -> Deduplicator:
     store = None if keyspace is None else MemoryStore(keyspace)
-    return Seen("event a", window_s, store, clock=clock or FakeClock(), most=most)
+    return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), most=most)
 
 
 async def test_an_event_is_forgotten_after_the_window():
@@ -50,7 +50,7 @@ async def test_without_a_window_nothing_is_remembered():
 
 async def test_processes_share_handled_events_through_the_store():
     store = Keyspace()
-    one, two, other_group = seen(store), seen(store), Seen("event b", 60, MemoryStore(store))
+    one, two, other_group = seen(store), seen(store), Deduplicator("event b", 60, MemoryStore(store))
     assert not await one.handled("e")
     one.leave("e")  # its handler failed, or its process died
     assert not await two.handled("e")

@@ -1,4 +1,4 @@
-"""`Service` without an event loop: its blocking face, its name, and the place where a worker finds it."""
+"""`Service` without an event loop: its blocking facade, its name, and the place where a worker finds it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def fail() -> None:
     raise ConnectionError("not yet")
 
 
-def test_programs_without_await_use_its_blocking_face():
+def test_programs_without_await_use_its_blocking_facade():
     with shop.blocking as service:
         handle = service.submit(shout, "fog")
         assert handle.result(timeout=10) == "FOG"

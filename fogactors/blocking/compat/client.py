@@ -17,7 +17,7 @@ from msgspec import Raw
 
 from fogactors import messages
 from fogactors.blocking.events import check_durable
-from fogactors.blocking.facade import LOOK_S, Face
+from fogactors.blocking.facade import POLL_S, Facade
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
@@ -62,17 +62,17 @@ class MessageQueueClient:
         heartbeat: int = 60,
         blocked_connection_timeout: float = 300,
         *,
-        owner: Face[Any] | None = None,
+        owner: Facade[Any] | None = None,
         events_exchange: str = EVENTS,
     ) -> None:
         self.url = broker_url(url)
         self.connection_name = connection_name or program_name()
         self.heartbeat = heartbeat
         self.blocked_connection_timeout = blocked_connection_timeout
-        self._owner: Face[Any] = owner or _Connection(self.url, self.connection_name)
+        self._owner: Facade[Any] = owner or _Connection(self.url, self.connection_name)
         self._events_exchange = events_exchange
         self._tags = count(1)
-        self._unsettled: dict[int, tuple[Channel, Delivery]] = {}
+        self._unsettled: dict[int, tuple[PikaChannel, Delivery]] = {}
 
     def connect(self) -> None:
         """Connect to the broker, unless already connected."""
@@ -151,9 +151,9 @@ class MessageQueueClient:
         """Return the broker's queues for the `TaskQueue` with this name, if any. Only they have delay queues."""
         for declared in (False, True):
             if self._exists(work_delay_queue(work_queue(name, declared=declared))):
-                has_bands = self._exists(work_queue(name, "high", declared=declared))
+                has_priorities = self._exists(work_queue(name, "high", declared=declared))
                 return {
-                    each: work_queue(name, each if has_bands else "normal", declared=declared)
+                    each: work_queue(name, each if has_priorities else "normal", declared=declared)
                     for each in messages.PRIORITIES
                 }
         return {}
@@ -260,7 +260,7 @@ class MessageQueueClient:
     def consume(
         self,
         queue_name: str,
-        callback: Callable[[Channel, Any, Any, bytes], object],
+        callback: Callable[[PikaChannel, Any, Any, bytes], object],
         auto_ack: bool = False,
         prefetch_count: int = 1,
     ) -> None:
@@ -279,7 +279,7 @@ class MessageQueueClient:
         """
         if not 1 <= prefetch_count <= 65_535:
             raise ConfigError(f"prefetch_count must be from 1 to 65535, not {prefetch_count}")
-        channel, inbox, actor_id = Channel(self), SimpleQueue[Delivery](), f"consumer-{uuid4().hex}"
+        channel, inbox, actor_id = PikaChannel(self), SimpleQueue[Delivery](), f"consumer-{uuid4().hex}"
 
         async def start(session: Session) -> None:
             spec = ChildSpec(id=actor_id, factory=lambda: _Consumer(session.bus, queue_name, prefetch_count, inbox))
@@ -290,7 +290,7 @@ class MessageQueueClient:
             try:
                 while channel.is_consuming and self.is_connected:
                     try:
-                        delivery = inbox.get(timeout=LOOK_S)
+                        delivery = inbox.get(timeout=POLL_S)
                     except Empty:
                         continue
                     tag = next(self._tags)
@@ -324,7 +324,7 @@ class MessageQueueClient:
 
 
 @dataclass(eq=False)
-class Channel:
+class PikaChannel:
     """The subset of pika's channel that is available to a `consume` callback."""
 
     _client: MessageQueueClient
@@ -354,7 +354,7 @@ class Channel:
         self.is_consuming = False
 
 
-class _Connection(Face[Session]):
+class _Connection(Facade[Session]):
     """The connection of a standalone client."""
 
     def __init__(self, url: str, name: str) -> None:
@@ -364,7 +364,7 @@ class _Connection(Face[Session]):
     def __repr__(self) -> str:
         return f"MessageQueueClient {self._name}"
 
-    def _make(self) -> AbstractAsyncContextManager[Session]:
+    def _create(self) -> AbstractAsyncContextManager[Session]:
         return Session.open(self._url, self._name)
 
 

@@ -93,7 +93,7 @@ class EventBus(events.EventBus):
         group: str | None = "",
         data_type: type[T] | None = None,
         **options: Unpack[SubscribeOptions],
-    ) -> events.Subscription:
+    ) -> events.BlockingSubscription:
         """Call a handler in a thread for each matching event, starting now. See `fogactors.EventBus.subscribe`.
 
         Args:
