@@ -63,7 +63,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.process.frames import is_worker_process
+from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.resources import Resource, Use, opened, with_resources
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
@@ -162,7 +162,7 @@ class _Subscription:
 
         function = Function(self.handler)
         function.subject = f"handler {function.name} of {self.pattern}"
-        function.take_out(Use)
+        function.pop_injected(Use)
         function.data_decoder(Event).ready()
 
 
@@ -371,7 +371,7 @@ class Service:
         options = {"retry": policy, "concurrency": concurrency, "timeout": time_limit}
 
         def define(handler: F) -> F:
-            uses = Function(handler).take_out(Use)
+            uses = Function(handler).pop_injected(Use)
             self._subscriptions.append(_Subscription(pattern, handler, uses, group, options))
             return handler
 
@@ -687,7 +687,7 @@ class Service:
 
     def resources(self, stop: anyio.Event) -> AbstractAsyncContextManager[None]:
         """Hold the resources open, for a worker: it waits until they can be opened, or `stop` is set."""
-        return opened(self._resources, is_patient=True, stop=stop)
+        return opened(self._resources, retry_open=True, stop=stop)
 
     @asynccontextmanager
     async def serving(

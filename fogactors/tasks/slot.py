@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import anyio
 
 from fogactors.errors import TaskError
-from fogactors.tasks.process.frames import is_worker_process
+from fogactors.tasks.process import is_worker_process
 
 if TYPE_CHECKING:
     from fogactors.tasks.executor.settle import HeldTask

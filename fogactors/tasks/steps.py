@@ -21,7 +21,7 @@ from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
 from fogactors.store.types import Store
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.process.frames import is_worker_process
+from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.thread_scope import ThreadScope
 from fogactors.timings import Timings
 

@@ -1,6 +1,14 @@
 """Child processes for tasks that must be killable."""
 
+import sys
+
 RECYCLE_AFTER = 200
 """The default number of tasks after which a process is replaced."""
 START_TIMEOUT_S = 20.0
 """The default time that a process has to start and import its modules."""
+
+
+def is_worker_process() -> bool:
+    """Return whether this process is a worker process of an executor."""
+    spec = getattr(sys.modules["__main__"], "__spec__", None)
+    return spec is not None and spec.name == "fogactors.tasks.process.child"

@@ -6,7 +6,6 @@ This is a separate module because the child runs as `__main__`, where a struct w
 from __future__ import annotations
 
 import struct
-import sys
 from typing import Final
 
 import msgspec
@@ -19,12 +18,6 @@ from fogactors.tasks.logs import LogStyle
 HEADER: Final = struct.Struct("!I")
 MAX_FRAME: Final = 64 * 1024 * 1024
 """Bytes. Far above the size of a message: the limit only keeps a huge result from filling the parent's memory."""
-
-
-def is_worker_process() -> bool:
-    """Return whether this process is a worker process of an executor."""
-    spec = getattr(sys.modules["__main__"], "__spec__", None)
-    return spec is not None and spec.name == "fogactors.tasks.process.child"
 
 
 class Initialize(Struct, frozen=True, array_like=True, tag="setup"):

@@ -22,7 +22,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.logs import log_style
-from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
+from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_worker_process
 from fogactors.tasks.process.frames import (
     HEADER,
     Command,
@@ -34,7 +34,6 @@ from fogactors.tasks.process.frames import (
     RunTask,
     decode_reply,
     encode,
-    is_worker_process,
 )
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.tracing import traceparent
