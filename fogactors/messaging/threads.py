@@ -12,8 +12,7 @@ from typing import Any
 
 import anyio
 
-from fogactors.tasks.executor.attempt import Thread
-from fogactors.tasks.thread_scope import ThreadScope
+from fogactors.tasks.threads import ThreadCall, ThreadScope
 
 
 class Threads:
@@ -56,7 +55,7 @@ class Place:
 
     async def run(self, call: Callable[[], Any]) -> Any:
         """Run a call, and return or raise what it does. Cancelled, it leaves the place to the thread if that runs."""
-        thread = Thread(call)
+        thread = ThreadCall(call)
         thread.scope = ThreadScope()
         try:
             # The separate task receives any cancellation as `Task.cancel`, which does not wait for the thread.

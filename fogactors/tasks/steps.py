@@ -22,7 +22,7 @@ from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, 
 from fogactors.store.types import Store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
-from fogactors.tasks.thread_scope import ThreadScope
+from fogactors.tasks.threads import ThreadScope
 from fogactors.timings import Timings
 
 T = TypeVar("T")

@@ -31,11 +31,11 @@ from fogactors.tasks.executor.admission import (
     Rejection,
     UnknownTasks,
     early_by,
+    expired_outcome,
     is_checked_later,
     is_suspect,
     is_unknown,
     may_have_run,
-    too_late,
     waited_s,
 )
 from fogactors.tasks.executor.attempt import (
@@ -53,14 +53,13 @@ from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.cancellations import Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
-from fogactors.tasks.executor.inspection import MOST_RUNNING, Inspection, machine
+from fogactors.tasks.executor.inspection import MAX_REPORTED_RUNNING, Inspection, machine
 from fogactors.tasks.executor.intake import Intake, QueueSubscription, SubscribeFailed, SubscriptionLost
 from fogactors.tasks.executor.jobs import Job, Jobs, TimeLimits
 from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
 from fogactors.tasks.executor.settle import HeldTask, Settler, event_fields, is_delayed
-from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
@@ -81,15 +80,16 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import TaskSlot, current
 from fogactors.tasks.steps import StepStore, current_store
 from fogactors.tasks.task import Limit, Registry
+from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import too_far
+from fogactors.tasks.times import delay_error
 from fogactors.tasks.tracing import NO_SPAN, Span, handling
 from fogactors.tasks.unknown import next_delay_s, unmatched
 
 KILL_S = 3.0
 """Seconds that cancelled work may take to end: a process to be reaped, a channel to be closed."""
 
-RECORDED_AT_ONCE: Final = 200
+RESULT_BATCH: Final = 200
 """Results in one request to the store, so that none blocks it for long."""
 COLLECT_S: Final = 0.005
 BUSY_PER_S: Final = 2000
@@ -120,7 +120,7 @@ class TierExecutor(Actor[Any]):
     ) -> None:
         self._config = config
         self._pause_state = pause_state or PauseState()
-        self._memory = memory.claimant(self._go_on_soon) if memory is not None and memory.total_mb else None
+        self._memory = memory.claimant(self._schedule_dispatch) if memory is not None and memory.total_mb else None
         self._bus = bus
         self._store = store
         self._tiers = tiers
@@ -135,10 +135,10 @@ class TierExecutor(Actor[Any]):
         self._delivered: list[tuple[QueueSubscription, Delivery]] = []
         self._succeeded: list[tuple[HeldTask, Succeeded]] = []
         self._is_recording = False
-        self._will_go_on = False
-        self._ended = 0
+        self._dispatch_scheduled = False
+        self._finished = 0
         self._counted_since = 0.0
-        self._pace = 0.0
+        self._throughput = 0.0
         self._start_timer: Timer | None = None
         self._history = HistoryWriter(store, config.worker) if config.history else None
         self._tasks: TaskGroup
@@ -171,8 +171,8 @@ class TierExecutor(Actor[Any]):
             config.tier,
             prefetch=config.prefetch(self._tiers),
             deliver=self._deliver,
-            tell=self._tell,
-            wanted=lambda: self._bus.is_open and self._refuses is None,
+            post=self._post,
+            wanted=lambda: self._bus.is_open and self._intake_block_reason is None,
             routes=routes,
             clock=now,
         )
@@ -219,7 +219,7 @@ class TierExecutor(Actor[Any]):
                 # Not in on_start: the executor must be up before its first delivery arrives.
                 tasks.start_soon(self._cancelled.run)
                 tasks.start_soon(self._paused_queues.run)
-                tasks.start_soon(self._begin)
+                tasks.start_soon(self._start_consuming)
                 tasks.start_soon(self._watchdog.run)
                 tasks.start_soon(self._limiter.listen)
                 if self._history is not None:
@@ -244,16 +244,16 @@ class TierExecutor(Actor[Any]):
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # At the same time, so that a slow broker does not keep the processes alive.
         with anyio.move_on_after(KILL_S, shield=True):
-            async with anyio.create_task_group() as ends:
-                ends.start_soon(self._pool.close)
-                ends.start_soon(self._limiter.close)
+            async with anyio.create_task_group() as deadline:
+                deadline.start_soon(self._pool.close)
+                deadline.start_soon(self._limiter.close)
                 if self._history is not None:
-                    ends.start_soon(self._history.close)
+                    deadline.start_soon(self._history.close)
                 if exit.kind != "killed":  # a killed executor may hang in one of its tasks, so their starts count
                     with suppress(Exception):  # an error here must not keep the processes alive
                         await self._settler.release_starts()
                 # Only now: closing the channels gives the tasks to other executors.
-                ends.start_soon(self._intake.close)
+                deadline.start_soon(self._intake.close)
         if self._memory is not None:
             self._memory.close()
 
@@ -263,8 +263,8 @@ class TierExecutor(Actor[Any]):
                 return self._load()
             case Inspect():
                 worker = self._config.worker
-                running = self._queue.longest_running(MOST_RUNNING, worker, self._config.now(), self.ctx.now())
-                return Inspection(worker, self._load(), self._refuses, running, machine())
+                running = self._queue.longest_running(MAX_REPORTED_RUNNING, worker, self._config.now(), self.ctx.now())
+                return Inspection(worker, self._load(), self._intake_block_reason, running, machine())
             case GetStatus(task_id) | Cancel(task_id):
                 now = self.ctx.now()
                 where = self._queue.where(task_id, self._config.worker, self._config.now(), now)
@@ -295,13 +295,13 @@ class TierExecutor(Actor[Any]):
                 raise message
             case _ if message is _TICK:
                 await self._start_or_stop_helping()
-                self._hand_back_overdue()
-                self._follow_pace()
-                self._settler.note_running(self._queue.running)
+                self._requeue_overdue()
+                self._adjust_prefetch()
+                self._settler.record_running(self._queue.running)
                 self._jobs.start(self._settler.store.check_recovery())
             case _:
                 pass
-        self._go_on_soon()
+        self._schedule_dispatch()
         return None
 
     def _load(self) -> Load:
@@ -310,26 +310,26 @@ class TierExecutor(Actor[Any]):
             helping=self._intake.helping, unrecorded=self._settler.store.unrecorded, unknown=unknown
         )
 
-    async def _begin(self) -> None:
+    async def _start_consuming(self) -> None:
         await self._settler.store.read_clock()
         with anyio.move_on_after(self._config.timings.store_timeout_s):
             await self._cancelled.wait_loaded()
             await self._paused_queues.wait_loaded()
-        if self._refuses is None and not self._intake.generation:
+        if self._intake_block_reason is None and not self._intake.generation:
             self._intake.open_own(self._tasks)
 
     @property
-    def _refuses(self) -> str | None:
+    def _intake_block_reason(self) -> str | None:
         """The reason why the executor accepts no tasks; `None` while it accepts them."""
         if self._suspect is not None:
             return "another task is to be run alone"
         return "draining" if self._draining else "paused" if self._pause_state.paused else None
 
-    def _refusal(self, held: HeldTask) -> str | None:
+    def _requeue_reason(self, held: HeldTask) -> str | None:
         """Return why a task that was out of the run queue for a moment must not go there."""
-        return "its queue is paused" if held.subscription.queue in self._intake.paused else self._refuses
+        return "its queue is paused" if held.subscription.queue in self._intake.paused else self._intake_block_reason
 
-    def _tell(self, message: object) -> None:
+    def _post(self, message: object) -> None:
         # Not through a ref, which could reach the next incarnation.
         with suppress(ActorError):
             self.ctx.mailbox.put_nowait(message)
@@ -338,16 +338,16 @@ class TierExecutor(Actor[Any]):
 
     def _deliver(self, subscription: QueueSubscription, delivery: Delivery) -> None:
         self._delivered.append((subscription, delivery))
-        self._go_on_soon()
+        self._schedule_dispatch()
 
-    def _go_on_soon(self) -> None:
+    def _schedule_dispatch(self) -> None:
         """Admit and start tasks, once for all changes of this turn of the event loop."""
-        if not self._will_go_on:
-            self._will_go_on = True
-            self._jobs.call_soon(self._go_on)
+        if not self._dispatch_scheduled:
+            self._dispatch_scheduled = True
+            self._jobs.call_soon(self._dispatch)
 
-    def _go_on(self) -> None:
-        self._will_go_on = False
+    def _dispatch(self) -> None:
+        self._dispatch_scheduled = False
         if self._delivered:
             at, since = self._config.now(), self.ctx.now()
             delivered, self._delivered = self._delivered, []
@@ -359,13 +359,13 @@ class TierExecutor(Actor[Any]):
         """Put a task into the run queue, unless something else must happen first."""
         held = self._admission.read(subscription, delivery, at=at, since=since)
         if isinstance(held, Rejection):
-            self._jobs.start(self._refuse(held))
+            self._jobs.start(self._reject(held))
         elif held.task in self._cancelled:
             self._jobs.start(self._settle(held, Cancelled()))
         elif may_have_run(held) or is_delayed(held.task) or is_unknown(held):
             self._jobs.start(self._look_up(held))
-        elif self._refuses is not None:
-            self._jobs.start(self._settle(held, NotRun(self._refuses)))
+        elif self._intake_block_reason is not None:
+            self._jobs.start(self._settle(held, NotRun(self._intake_block_reason)))
         else:
             self._queue.put(held)
 
@@ -386,21 +386,21 @@ class TierExecutor(Actor[Any]):
             else:
                 run = self._run(held) if limit is None else self._run_limited(held, limit)
             held.job = self._jobs.start(run, f"task {held.task.name} {held.task.id}")
-        if self._queue.held_back_s and not (self._start_timer and self._start_timer.pending):
-            self._start_timer = self.ctx.send_after(self._queue.held_back_s, None)
-        if not self._queue.has_room:
+        if self._queue.deferred_s and not (self._start_timer and self._start_timer.pending):
+            self._start_timer = self.ctx.send_after(self._queue.deferred_s, None)
+        if not self._queue.has_capacity:
             self._free_since = None
         elif self._free_since is None:
             self._free_since = self.ctx.now()
 
     async def _run(self, held: HeldTask) -> None:
         """Run one attempt, release its share of the tier, and settle its outcome."""
-        place = TaskSlot(held, self._suspend, self._unsuspend, self._jobs.loop)
-        current.set(place)
-        outcome = await self._execute(held, place)
-        self._ended += 1
+        task_slot = TaskSlot(held, self._suspend, self._unsuspend, self._jobs.loop)
+        current.set(task_slot)
+        outcome = await self._execute(held, task_slot)
+        self._finished += 1
         if not held.is_abandoned:
-            self._release(held, place)
+            self._release(held, task_slot)
         if self._jobs.is_closed:
             return  # the executor has ended, and so the broker delivers the task again
         if held.looked_up or not isinstance(outcome, Succeeded):
@@ -412,10 +412,10 @@ class TierExecutor(Actor[Any]):
             self._is_recording = True
             self._jobs.start(self._record_results())
 
-    async def _execute(self, held: HeldTask, place: TaskSlot) -> Outcome:
+    async def _execute(self, held: HeldTask, task_slot: TaskSlot) -> Outcome:
         """Run one attempt until it ends or is stopped, and return its outcome."""
         job, task, config, now = cast("Job", held.job), held.task, self._config, self._config.now()
-        unrun = held.stopped or too_late(task, now, self._store.clock)
+        unrun = held.stopped or expired_outcome(task, now, self._store.clock)
         if unrun is not None:
             return unrun
         held.started = now
@@ -434,7 +434,7 @@ class TierExecutor(Actor[Any]):
         )
         # A task that states no need shares the tier, so it may not take more than all of it.
         memory_mb = min(task.memory_mb or self._tier.memory_mb, config.memory_mb)
-        on_abandoned = partial(self._on_abandoned, held, place)
+        on_abandoned = partial(self._on_abandoned, held, task_slot)
         try:
             span = handling(task, held.subscription.queue)
             attempt = self._attempt.run(job, task, held.definition, on_abandoned, memory_mb=memory_mb)
@@ -447,36 +447,36 @@ class TierExecutor(Actor[Any]):
             outcome = FailedPermanently("failed", error_info(error))
         finally:
             held.job = None  # nobody may cancel the rest
-            held.ended = config.now()
+            held.finished = config.now()
         # A stopped attempt may have failed because of the cancellation.
         return outcome if held.stopped is None or isinstance(outcome, Succeeded) else held.stopped
 
-    def _on_abandoned(self, held: HeldTask, place: TaskSlot) -> Callable[[], None]:
+    def _on_abandoned(self, held: HeldTask, task_slot: TaskSlot) -> Callable[[], None]:
         """Note that a thread runs on after its time limit. Return what to call at its end."""
         held.is_abandoned = True
         self.ctx.emit(ThreadAbandoned(**event_fields(held, self._config.worker, self._config.now())))
-        return partial(self._release, held, place)
+        return partial(self._release, held, task_slot)
 
-    def _release(self, held: HeldTask, place: TaskSlot) -> None:
+    def _release(self, held: HeldTask, task_slot: TaskSlot) -> None:
         """Give the share of a task that has ended to the next one."""
-        place.is_over = True
+        task_slot.is_over = True
         if held.definition.limit is not None:
             self._limiter.release(held)
-        self._intake.ended(held.subscription)
+        self._intake.finished(held.subscription)
         self._clear_suspended(held)
         self._queue.release(held)
-        self._go_on_soon()
+        self._schedule_dispatch()
 
     async def _record_results(self) -> None:
         """Store results in one request, and all that came meanwhile in the next one."""
-        many = self._pace > BUSY_PER_S
+        many = self._throughput > BUSY_PER_S
         while self._succeeded:
             if many:
                 await asyncio.sleep(COLLECT_S)
-            ended, self._succeeded = self._succeeded[:RECORDED_AT_ONCE], self._succeeded[RECORDED_AT_ONCE:]
+            finished, self._succeeded = self._succeeded[:RESULT_BATCH], self._succeeded[RESULT_BATCH:]
             with suppress(Exception):  # caused by one of them, which must not affect the others
-                await self._settler.succeeded_all(ended)
-            for held, outcome in ended:
+                await self._settler.succeeded_all(finished)
+            for held, outcome in finished:
                 if held.is_settled:
                     self._settled(held)
                 else:
@@ -486,8 +486,8 @@ class TierExecutor(Actor[Any]):
 
     async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
         if isinstance(outcome, Mismatch):
-            held.mismatch = outcome.why
-            step = partial(self._offer_to_others, held)
+            held.mismatch = outcome.reason
+            step = partial(self._republish_unknown, held)
         else:
             step = partial(self._settler.settle, held, outcome)
         await self._settler.retry_until_published(held.delivery, step)
@@ -504,7 +504,7 @@ class TierExecutor(Actor[Any]):
             self._limiter.forget(held)
         if FLOW in held.task.id:
             self._flows.on_settled(held.task)
-        self._queue.ended(held)
+        self._queue.finished(held)
         self._count_settled(held.subscription)
         self._on_task_released(held)
 
@@ -514,64 +514,69 @@ class TierExecutor(Actor[Any]):
 
     # -- tasks that leave this way
 
-    async def _refuse(self, refused: Rejection) -> None:
-        self.ctx.emit(refused.event(self._config.worker))
-        delivery, letter = refused.delivery, refused.letter
+    async def _reject(self, rejection: Rejection) -> None:
+        self.ctx.emit(rejection.event(self._config.worker))
+        delivery, letter = rejection.delivery, rejection.letter
         await self._settler.retry_until_published(
-            delivery, lambda: self._settler.refuse(delivery, letter, refused.task)
+            delivery, lambda: self._settler.reject(delivery, letter, rejection.task)
         )
-        self._count_settled(refused.subscription)
-        if refused.task is not None:
-            self._flows.on_settled(refused.task)
+        self._count_settled(rejection.subscription)
+        if rejection.task is not None:
+            self._flows.on_settled(rejection.task)
 
     async def _look_up(self, held: HeldTask) -> None:
         """Queue a task that may have run before or may be early, unless it is settled without a run."""
         held.looked_up = True
-        if await self._settler.retry_until_published(held.delivery, lambda: self._settle_unrun(held)) is False:
+        if (
+            await self._settler.retry_until_published(held.delivery, lambda: self._settle_without_running(held))
+            is False
+        ):
             if is_suspect(held) and held.definition.limit is None:
                 self._isolate(held)
             self._queue.put(held)
-            self._go_on_soon()
+            self._schedule_dispatch()
         else:
             self._settled(held)
 
-    async def _settle_unrun(self, held: HeldTask) -> bool:
+    async def _settle_without_running(self, held: HeldTask) -> bool:
         """Settle a task that must not run here and now. Return whether that was so. Raises `BusError`."""
         rest_s = early_by(held, self._config.now(), self._store.clock)
         # Only by the store's time: a wrong local clock would reject every task.
-        if self._store.clock.is_shared and (problem := too_far(rest_s)) is not None:
-            await self._settler.gave_up(held, FailedPermanently("rejected", error_info(TaskDefinitionError(problem))))
+        if self._store.clock.is_shared and (problem := delay_error(rest_s)) is not None:
+            await self._settler.fail_permanently(
+                held, FailedPermanently("rejected", error_info(TaskDefinitionError(problem)))
+            )
         elif rest_s > 0:
             await self._settler.delay(held, rest_s)
         elif is_unknown(held) and not may_have_run(held):
-            await self._offer_to_others(held)  # before the store is asked, because asking counts a start
-        elif not is_checked_later(held) and await self._settler.settle_if_over(held):
+            await self._republish_unknown(held)  # before the store is asked, because asking counts a start
+        elif not is_checked_later(held) and await self._settler.settle_if_finished(held):
             return True
         elif held.task in self._cancelled:  # cancelled during the look-up
             await self._settler.cancelled(held)
-        elif why := self._refusal(held):
-            await self._settler.hand_back(held, why)
+        elif reason := self._requeue_reason(held):
+            await self._settler.requeue(held, reason)
         elif is_unknown(held):
-            await self._offer_to_others(held)
+            await self._republish_unknown(held)
         else:
             return False
         return True
 
-    async def _offer_to_others(self, held: HeldTask) -> None:
+    async def _republish_unknown(self, held: HeldTask) -> None:
         """Republish a task that another executor may know, until it has waited too long. Raises `BusError`."""
         at, timeout_s = self._config.now(), self._config.unknown_for_s
-        if expired := too_late(held.task, at, self._store.clock):
-            await self._settler.gave_up(held, expired)
+        if expired := expired_outcome(held.task, at, self._store.clock):
+            await self._settler.fail_permanently(held, expired)
             return
         rest_s = timeout_s - held.task.unknown_s
         if rest_s <= 0:  # For an unknown name, admission has checked this already.
             error = TaskArgumentError(unmatched(held.mismatch, held.task.unknown_s))
-            await self._settler.gave_up(held, FailedPermanently("bad_arguments", error_info(error)))
+            await self._settler.fail_permanently(held, FailedPermanently("bad_arguments", error_info(error)))
             return
         if self._unknown.is_new_name(held.task.name):
             fields = event_fields(held, self._config.worker, at)
             self.ctx.emit(TaskUnknown(**fields, timeout_s=timeout_s, mismatch=held.mismatch))
-        await self._settler.offer_to_others(held, min(rest_s, next_delay_s(held.task.unknown_s)))
+        await self._settler.republish_unknown(held, min(rest_s, next_delay_s(held.task.unknown_s)))
         self._unknown.add(held, at, self.ctx.now())
 
     def _cancel(self, which: Callable[[TaskMessage], bool]) -> None:
@@ -591,25 +596,25 @@ class TierExecutor(Actor[Any]):
         if is_first and held.started is not None:
             self._limits.cancel(held.job)
 
-    def _hand_back_overdue(self) -> None:
+    def _requeue_overdue(self) -> None:
         """Hand back tasks that have waited so long that the broker might redeliver them while they run."""
         now = self.ctx.now()
-        why = "it waited too long to be run within the broker's patience"
-        self._hand_back_all(why, lambda held: now - held.since > self._config.max_wait_s(held.limit_s))
+        reason = "it waited too long to be run within the broker's patience"
+        self._requeue_all(reason, lambda held: now - held.since > self._config.max_wait_s(held.limit_s))
 
-    def _follow_pace(self) -> None:
+    def _adjust_prefetch(self) -> None:
         """Hold more tasks in reserve while they are short, and fewer while they are long."""
         config, now = self._config, self.ctx.now()
         passed_s = now - self._counted_since
         if not config.adaptive_prefetch or passed_s < self._config.timings.executor_tick_s / 2:
             return
-        self._pace = max(self._ended / passed_s, self._pace / 2)  # a short break changes little
-        self._counted_since, self._ended = now, 0
-        own = self._tier.slots + reserve(self._pace, config.look_ahead)
-        for subscription in self._intake.resize(own, reserve(self._pace, 1)):
+        self._throughput = max(self._finished / passed_s, self._throughput / 2)  # a short break changes little
+        self._counted_since, self._finished = now, 0
+        own = self._tier.slots + reserve(self._throughput, config.look_ahead)
+        for subscription in self._intake.resize(own, reserve(self._throughput, 1)):
             self._replace(subscription)
-        most = max(self._tier.slots + config.look_ahead, int(self._pace)) + self._queue.limited
-        for held in self._queue.pull_beyond(most):
+        max_count = max(self._tier.slots + config.look_ahead, int(self._throughput)) + self._queue.limited
+        for held in self._queue.pull_beyond(max_count):
             self._jobs.start(self._settle(held, NotRun("it would wait here for more than a second")))
 
     async def _reopen(self, subscription: QueueSubscription) -> None:
@@ -622,7 +627,7 @@ class TierExecutor(Actor[Any]):
                 self._limiter.forget(held)
                 self._on_task_released(held)
             if await self._intake.drop(subscription) and not subscription.helps:
-                self._tasks.start_soon(self._intake.keep_trying, subscription.source)
+                self._tasks.start_soon(self._intake.open_with_retry, subscription.source)
 
     # -- steps of flows
 
@@ -631,8 +636,8 @@ class TierExecutor(Actor[Any]):
         prepared = await self._flows.prepare(held.task, held.definition)
         if isinstance(prepared, TaskMessage):
             held.task = prepared
-            if why := held.definition.mismatch(prepared.args):
-                held.stopped = held.stopped or Mismatch(why)
+            if reason := held.definition.mismatch(prepared.args):
+                held.stopped = held.stopped or Mismatch(reason)
         else:
             held.stopped = held.stopped or prepared
         await (self._run(held) if limit is None else self._run_limited(held, limit))
@@ -641,12 +646,12 @@ class TierExecutor(Actor[Any]):
 
     async def _run_limited(self, held: HeldTask, limit: Limit) -> None:
         """Run a task if it gets a permit. Otherwise release its share of the tier, and let it wait."""
-        if held is self._suspect or held.stopped or too_late(held.task, self._config.now(), self._store.clock):
+        if held is self._suspect or held.stopped or expired_outcome(held.task, self._config.now(), self._store.clock):
             return await self._run(held)  # a suspect has its permit, and the others end without a run
         try:
             delay_s = await self._limiter.acquire(held, limit)
         except TaskArgumentError as error:
-            self._release_unrun(held)
+            self._release_unstarted(held)
             if is_json(held.task.args, dict):  # The submitter's version of the task may have another `per`.
                 return await self._settle(held, Mismatch(str(error)))
             return await self._settle(held, FailedPermanently("bad_arguments", error_info(error)))
@@ -657,32 +662,32 @@ class TierExecutor(Actor[Any]):
     async def _run_permitted(self, held: HeldTask) -> None:
         """Run a task that has its permit, after the checks that other tasks get at their delivery."""
         if held.looked_up and not self._settler.has_start(held):
-            look_up = partial(self._settler.settle_if_over, held)
+            look_up = partial(self._settler.settle_if_finished, held)
             if await self._settler.retry_until_published(held.delivery, look_up) is not False:
-                self._release_unrun(held)
+                self._release_unstarted(held)
                 return self._settled(held)
         if not is_suspect(held) or held.stopped:
             return await self._run(held)
         # Isolated only now, or it would stop an executor each time that it asks.
         held.job = None
-        self._release_unrun(held)
-        self._queue.ended(held)
-        if self._refuses is not None:
-            return await self._settle(held, NotRun(self._refuses))
+        self._release_unstarted(held)
+        self._queue.finished(held)
+        if self._intake_block_reason is not None:
+            return await self._settle(held, NotRun(self._intake_block_reason))
         self._isolate(held)
         return self._queue.put(held)
 
     async def _wait_for_permit(self, held: HeldTask, delay_s: float) -> None:
         """Let a task wait in a delay queue, or here if `delay_s` is 0."""
-        self._release_unrun(held)
+        self._release_unstarted(held)
         if self._settler.has_start(held):
             await self._settler.release_starts([held])  # it cannot be the cause of a crash while it waits
         held.job = None
         if held.stopped is not None:
             await self._settle(held, held.stopped)
-        elif delay_s or self._refusal(held):
+        elif delay_s or self._requeue_reason(held):
             self._limiter.forget(held)
-            self._queue.ended(held)
+            self._queue.finished(held)
             postpone = partial(self._settler.postpone, held, delay_s or MIN_STEP_S)
             await self._settler.retry_until_published(held.delivery, postpone)
             self._settled(held)
@@ -695,23 +700,23 @@ class TierExecutor(Actor[Any]):
     def _on_permit_lost(self, held: HeldTask) -> None:
         # As a crash, which is counted: a task that blocks the loop loses its permit each time, and would run for ever.
         self._stop_attempt(held, Crashed("it lost its permit"))
-        self._hand_back_all("it lost its permit", lambda each: each is held)  # a suspect waits with its permit
+        self._requeue_all("it lost its permit", lambda each: each is held)  # a suspect waits with its permit
 
-    def _release_unrun(self, held: HeldTask) -> None:
+    def _release_unstarted(self, held: HeldTask) -> None:
         self._queue.release(held)
-        self._go_on_soon()
+        self._schedule_dispatch()
 
     def _wake(self, held: HeldTask) -> None:
         held.woken = self.ctx.now()
         self._queue.wake(held)
-        self._go_on_soon()
+        self._schedule_dispatch()
 
     # -- tasks that wait for other tasks
 
     def _suspend(self, held: HeldTask) -> None:
         """Release the share of a running task that waits for another task, which may need it."""
         self._queue.release(held)
-        self._go_on_soon()
+        self._schedule_dispatch()
         if held is self._suspect:  # the other task cannot run while the suspect is isolated
             self._on_task_released(held)
         held.is_suspended = True
@@ -725,7 +730,7 @@ class TierExecutor(Actor[Any]):
         self._clear_suspended(held)
         ready = anyio.Event()
         self._queue.resume(held, ready.set)
-        self._go_on_soon()
+        self._schedule_dispatch()
         return ready
 
     def _replace(self, subscription: QueueSubscription) -> None:
@@ -736,9 +741,9 @@ class TierExecutor(Actor[Any]):
             held.is_suspended = False
             held.subscription.suspended -= 1
 
-    def _hand_back_all(self, why: str, which: Callable[[HeldTask], bool] = lambda _: True) -> None:
+    def _requeue_all(self, reason: str, which: Callable[[HeldTask], bool] = lambda _: True) -> None:
         for held in self._queue.pull(which):
-            self._jobs.start(self._settle(held, NotRun(why)))
+            self._jobs.start(self._settle(held, NotRun(reason)))
 
     # -- isolating a suspect
 
@@ -747,11 +752,11 @@ class TierExecutor(Actor[Any]):
         self._suspect = suspect
         fields = event_fields(suspect, self._config.worker, self._config.now())
         self.ctx.emit(TaskIsolated(**fields, crashes=suspect.crashes))
-        self._jobs.start(self._hand_back_others(suspect))
+        self._jobs.start(self._requeue_others(suspect))
 
-    async def _hand_back_others(self, suspect: HeldTask) -> None:
+    async def _requeue_others(self, suspect: HeldTask) -> None:
         await self._intake.cancel_all()
-        self._hand_back_all("another task is to be run alone", lambda held: held is not suspect)
+        self._requeue_all("another task is to be run alone", lambda held: held is not suspect)
 
     def _on_task_released(self, held: HeldTask) -> None:
         """Resume consuming once the isolated task is settled or suspended."""
@@ -759,21 +764,21 @@ class TierExecutor(Actor[Any]):
             return
         if held is self._suspect:
             self._suspect = None
-            if self._refuses is None:
+            if self._intake_block_reason is None:
                 self._intake.open_own(self._tasks)
-        self._go_on_soon()
+        self._schedule_dispatch()
 
     # -- pausing
 
     async def _pause(self) -> None:
         self._pause_state.paused = True
         await self._intake.cancel_all()
-        self._hand_back_all("paused")
+        self._requeue_all("paused")
 
     async def _resume(self) -> None:
         if self._pause_state.paused:
             self._pause_state.paused = False
-            if self._refuses is None:
+            if self._intake_block_reason is None:
                 self._intake.open_own(self._tasks)
 
     async def _load_paused_queues(self) -> None:
@@ -782,8 +787,8 @@ class TierExecutor(Actor[Any]):
         is_resumed = bool(self._intake.paused - paused)
         self._intake.paused = self._pause_state.queues = paused
         await self._intake.cancel_paused()
-        self._hand_back_all("its queue is paused", lambda held: held.subscription.queue in paused)
-        if is_resumed and self._refuses is None and self._intake.generation:
+        self._requeue_all("its queue is paused", lambda held: held.subscription.queue in paused)
+        if is_resumed and self._intake_block_reason is None and self._intake.generation:
             self._intake.open_own(self._tasks)
             if self._intake.helping:
                 with suppress(BusError):  # it subscribes when it begins to help the next time
@@ -792,7 +797,7 @@ class TierExecutor(Actor[Any]):
     # -- helping smaller tiers
 
     async def _start_or_stop_helping(self) -> None:
-        if self._refuses is not None:
+        if self._intake_block_reason is not None:
             return
         config, helping = self._config, self._intake.helping
         wanted = should_help(
@@ -806,7 +811,9 @@ class TierExecutor(Actor[Any]):
         if wanted and not helping and self._bus.is_open:
             try:
                 await self._intake.open_helping()
-                opened = self._refuses is None  # a pause or an isolation meanwhile has not cancelled all of them
+                opened = (
+                    self._intake_block_reason is None
+                )  # a pause or an isolation meanwhile has not cancelled all of them
             except BusError:  # one of the queues is unavailable: try again at the next tick
                 opened = False
             if not opened:
@@ -814,7 +821,7 @@ class TierExecutor(Actor[Any]):
         elif helping and not wanted:
             await self._intake.cancel_helping()
             # In the background: a publish may wait for its connection, and a stop must not wait for the publish.
-            self._hand_back_all("the helper has no room", self._queue.is_helped)
+            self._requeue_all("the helper has no room", self._queue.is_helped)
 
     # -- draining
 
@@ -847,7 +854,7 @@ class TierExecutor(Actor[Any]):
 
     async def _finish_tasks(self) -> None:
         await self._intake.cancel_all()
-        self._hand_back_all("draining")
+        self._requeue_all("draining")
         await self._jobs.wait_idle(self._config.drain_s)
         for held in self._queue.running:
             self._stop_attempt(held, NotRun("it did not finish within the drain"))

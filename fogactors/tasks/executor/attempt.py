@@ -9,10 +9,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import random
-import threading
 from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final
 
 import anyio
 from msgspec import Raw, Struct
@@ -34,11 +32,8 @@ from fogactors.tasks.process.frames import Done, Failed, Mismatched, Skipped
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.thread_scope import ThreadScope
+from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.tasks.tracing import join
-
-if TYPE_CHECKING:
-    from fogactors.tasks.executor.threads import ThreadPool
 
 _NULL: Final = Raw(b"null")
 
@@ -244,7 +239,7 @@ class Attempt:
         limit_s: float,
         on_abandoned: Callable[[], Callable[[], None]],
     ) -> Any:
-        thread, began = Thread(fn, args, kwargs), anyio.current_time()
+        thread, began = ThreadCall(fn, args, kwargs), anyio.current_time()
         try:
             self._limits.start(job, limit_s)
             await self._threads.run(thread)
@@ -308,72 +303,3 @@ class _Remote(Exception):
     def __init__(self, failed: Failed) -> None:
         super().__init__(failed.error.message)
         self.failed = failed
-
-
-class Thread:
-    """One call of a function in a thread. Python cannot end a thread, so it may outlive the wait for its result.
-
-    The event loop creates it and uses all methods but `run`, which the thread calls.
-    """
-
-    def __init__(
-        self, fn: Callable[..., Any], args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
-    ) -> None:
-        self._call = (fn, args, kwargs or {})
-        self._loop = asyncio.get_running_loop()
-        self._lock = threading.Lock()
-        self._state: Literal["new", "running", "ended", "dropped"] = "new"
-        self._on_end: Callable[[], None] | None = None
-        self._value: Any = None
-        self._error: BaseException | None = None
-        """The thread's exception. It is cleared once raised or abandoned, to break a reference cycle."""
-        self.scope: ThreadScope | None = None
-        """The scope that `abandon` cancels. It must be set before `run` is called."""
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Return whether nobody waited for the end of the call any more."""
-        return self._on_end is not None
-
-    def run(self) -> None:
-        """Call the function, unless the call was abandoned before it began."""
-        with self._lock:
-            if self._state == "dropped":
-                return
-            self._state = "running"
-        fn, args, kwargs = self._call
-        try:
-            self._value = fn(*args, **kwargs)
-        except BaseException as error:  # not raised here: a future refuses StopIteration, and SystemExit ends the loop
-            release_locals(error)
-            self._error = error
-        with self._lock:
-            self._state = "ended"
-            on_end = self._on_end
-        if on_end is not None:
-            self._error = None
-            with suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(on_end)
-
-    def abandon(self, on_abandoned: Callable[[], Callable[[], None]]) -> bool:
-        """Stop waiting for the call. Return whether it runs on; a call that has not begun never will.
-
-        If it runs on, `on_abandoned` is called, and the function that this returns is called in the loop at its end.
-        """
-        with self._lock:
-            if self._state == "running":
-                self._on_end = on_abandoned()
-                if self.scope is not None:
-                    self.scope.cancel()
-                return True
-            self._state, self._error = "dropped", None
-            return False
-
-    def result(self) -> Any:
-        """Return or raise what the function returned or raised, which may be any `BaseException`."""
-        if self._error is not None:
-            try:
-                raise self._error
-            finally:
-                self._error = None
-        return self._value

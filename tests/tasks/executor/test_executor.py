@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import msgspec
 import pytest
+from fogactors.tasks.threads import Thread
 
 from fogactors.errors import TaskExpired, TaskFailed, TaskResultError, WorkerLost
 from fogactors.messages import TaskMessage
@@ -18,7 +19,6 @@ from fogactors.tasks.events import (
     ThreadAbandoned,
     WorkerCrashed,
 )
-from fogactors.tasks.executor.attempt import Thread
 from fogactors.tasks.retry import RetryPolicy
 from fogactors.testing.kit import eventually
 from fogactors.wire import encode

@@ -12,12 +12,12 @@ from typing import Any, cast
 import anyio
 import msgspec
 import pytest
+from fogactors.tasks.threads import ThreadPool
 
 from fogactors.errors import MemoryLimitExceeded
 from fogactors.messages import TaskMessage
 from fogactors.tasks.executor.attempt import Attempt, FailedPermanently, Outcome, RetryLater
 from fogactors.tasks.executor.jobs import Job, TimeLimits
-from fogactors.tasks.executor.threads import ThreadPool
 from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import ProcessPool

@@ -10,9 +10,7 @@ import anyio.from_thread
 import pytest
 import pytest_asyncio
 
-from fogactors.tasks.executor.attempt import Thread
-from fogactors.tasks.executor.threads import ThreadPool
-from fogactors.tasks.thread_scope import ThreadScope
+from fogactors.tasks.threads import ThreadCall, ThreadPool, ThreadScope
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,7 +23,7 @@ async def pool():
 
 
 async def call(pool, function):
-    thread = Thread(function)
+    thread = ThreadCall(function)
     await pool.run(thread)
     return thread.result()
 
@@ -55,7 +53,7 @@ async def test_what_waits_in_the_event_loop_is_cancelled_with_its_call(pool):
         finally:
             cancelled.set()
 
-    thread = Thread(lambda: anyio.from_thread.run(wait))
+    thread = ThreadCall(lambda: anyio.from_thread.run(wait))
     waiting = asyncio.create_task(pool.run(thread))
     async with asyncio.timeout(5):
         await begun.wait()

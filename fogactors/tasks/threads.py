@@ -1,0 +1,254 @@
+"""The thread pool that runs synchronous tasks, event handlers and RPC methods."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context, ContextVar, copy_context
+from queue import Empty, SimpleQueue
+from typing import Any, Final, Literal, TypeVar
+
+import anyio
+import anyio.to_thread
+
+from fogactors.calls import release_locals
+
+try:
+    from sniffio import current_async_library_cvar as library_marker
+except ImportError:
+    library_marker = None
+
+T = TypeVar("T")
+
+current_scope: Final[ContextVar[ThreadScope | None]] = ContextVar("fogactors thread scope", default=None)
+"""The scope of the current worker thread. The thread's calls into the event loop inherit it."""
+
+
+class ThreadCall:
+    """One call of a function in a thread. Python cannot end a thread, so it may outlive the wait for its result.
+
+    The event loop creates it and uses all methods but `run`, which the thread calls.
+    """
+
+    def __init__(
+        self, fn: Callable[..., Any], args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> None:
+        self._call = (fn, args, kwargs or {})
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+        self._state: Literal["new", "running", "ended", "dropped"] = "new"
+        self._on_end: Callable[[], None] | None = None
+        self._value: Any = None
+        self._error: BaseException | None = None
+        """The thread's exception. It is cleared once raised or abandoned, to break a reference cycle."""
+        self.scope: ThreadScope | None = None
+        """The scope that `abandon` cancels. It must be set before `run` is called."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Return whether nobody waited for the end of the call any more."""
+        return self._on_end is not None
+
+    def run(self) -> None:
+        """Call the function, unless the call was abandoned before it began."""
+        with self._lock:
+            if self._state == "dropped":
+                return
+            self._state = "running"
+        fn, args, kwargs = self._call
+        try:
+            self._value = fn(*args, **kwargs)
+        except BaseException as error:  # not raised here: a future refuses StopIteration, and SystemExit ends the loop
+            release_locals(error)
+            self._error = error
+        with self._lock:
+            self._state = "ended"
+            on_end = self._on_end
+        if on_end is not None:
+            self._error = None
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(on_end)
+
+    def abandon(self, on_abandoned: Callable[[], Callable[[], None]]) -> bool:
+        """Stop waiting for the call. Return whether it runs on; a call that has not begun never will.
+
+        If it runs on, `on_abandoned` is called, and the function that this returns is called in the loop at its end.
+        """
+        with self._lock:
+            if self._state == "running":
+                self._on_end = on_abandoned()
+                if self.scope is not None:
+                    self.scope.cancel()
+                return True
+            self._state, self._error = "dropped", None
+            return False
+
+    def result(self) -> Any:
+        """Return or raise what the function returned or raised, which may be any `BaseException`."""
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = None
+        return self._value
+
+
+class ThreadPool:
+    """Runs calls in threads: in as many as there are calls at the same time, each one call after the other.
+
+    anyio starts them, so that `anyio.from_thread` works in a task. To let it hand over each call as well would cost
+    several times what a short call takes. The run queue limits tasks by CPU and memory; a limit of threads would be a
+    second, hidden one.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._context = copy_context()
+        self._calls: SimpleQueue[tuple[Context, ThreadCall, asyncio.Future[None]] | None] = SimpleQueue()
+        """`None` ends one thread."""
+        self._threads: set[asyncio.Task[None]] = set()
+        self._free = 0
+        self._ended: deque[asyncio.Future[None]] = deque()
+        self._will_wake = False
+
+    async def run(self, thread: ThreadCall) -> None:
+        """Wait until a call has ended. If this is cancelled and the call runs on, its thread ends with it.
+
+        Raises:
+            RuntimeError: no thread can be started.
+        """
+        context = copy_context()
+        if library_marker is not None:  # as in threads of anyio: otherwise `anyio.run` would refuse to start there
+            context.run(library_marker.set, None)
+        done: asyncio.Future[None] = self._loop.create_future()
+        if self._free > 0:
+            self._free -= 1
+        else:
+            host = self._loop.create_task(self._host_thread(), context=self._context.copy())
+            self._threads.add(host)
+            host.add_done_callback(self._threads.discard)
+        self._calls.put((context, thread, done))
+        await done
+
+    def close(self) -> None:
+        """End each thread as soon as its call has ended, and wait for none."""
+        for host in self._threads:
+            self._calls.put(None)
+            host.cancel()
+
+    async def _host_thread(self) -> None:
+        try:
+            await ThreadScope().run_sync(self._work)
+        except RuntimeError as error:  # no further thread can be started
+            try:
+                call = self._calls.get_nowait()
+            except Empty:  # another thread has taken it
+                self._free -= 1
+                return
+            if call is not None and not call[2].done():
+                call[2].set_exception(error)
+
+    # -- in a thread
+
+    def _work(self) -> None:
+        scope = current_scope.get()
+        while True:
+            call: Any = self._calls.get()
+            if call is None:
+                return
+            context, thread, done = call
+            thread.scope = scope
+            context.run(current_scope.set, scope)
+            context.run(thread.run)
+            if thread.is_abandoned:
+                return
+            self._ended.append(done)
+            del call, context, thread, done  # or they would live until the next call
+            if not self._will_wake:  # once for all that end until the loop comes to it
+                self._will_wake = True
+                try:
+                    self._loop.call_soon_threadsafe(self._wake)
+                except RuntimeError:  # the loop has ended
+                    return
+
+    # -- in the event loop
+
+    def _wake(self) -> None:
+        self._will_wake = False  # before looking, so that nothing is missed
+        while self._ended:
+            done = self._ended.popleft()
+            self._free += 1
+            if not done.done():
+                done.set_result(None)
+
+
+class ThreadScope:
+    """The cancel scope of one worker thread. Use it only from the event loop.
+
+    anyio runs each `from_thread.run` call as a new asyncio task in the thread's cancel scope, but it stops delivering a
+    cancellation as soon as the scope is empty. A thread that is cancelled between two calls would therefore never
+    notice. To close that gap without polling, the first cancellation installs a task factory that restarts the delivery
+    for each later call.
+    """
+
+    def __init__(self) -> None:
+        self._scope = anyio.CancelScope()
+        self._child = anyio.CancelScope()
+
+    async def run_sync(self, function: Callable[[], T], limiter: anyio.CapacityLimiter | None = None) -> T:
+        """Call a function in a thread and return its result. Without a `limiter`, the thread starts at once.
+
+        `asyncio.Task.cancel` interrupts the wait, whereas an anyio cancellation waits for the thread.
+        """
+
+        def call() -> T:
+            current_scope.set(self)
+            try:
+                return function()
+            except BaseException as error:
+                release_locals(error)  # The caller may have stopped waiting.
+                raise
+
+        with self._scope:
+            with self._child:  # Entering a scope links it to its parent.
+                pass
+            # With `abandon_on_cancel`, the thread would use an internal scope of anyio instead of this one.
+            return await anyio.to_thread.run_sync(call, limiter=limiter or anyio.CapacityLimiter(math.inf))
+        raise asyncio.CancelledError  # The scope was cancelled before the thread started.
+
+    def cancel(self) -> None:
+        """Cancel the thread's current call into the event loop and all later ones."""
+        loop = asyncio.get_running_loop()
+        if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+            loop.set_task_factory(_TaskFactory(factory))
+        self._scope.cancel()
+        self.deliver_soon(loop)
+
+    def deliver_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Deliver the cancellation, if any, once the tasks that are already scheduled have started."""
+        if self._scope.cancel_called:
+            loop.call_soon(self._deliver)
+
+    def _deliver(self) -> None:
+        # Removing a shield makes anyio deliver the parent's cancellation again.
+        self._child.shield = True
+        self._child.shield = False
+
+
+class _TaskFactory:
+    """A wrapper around a loop's task factory that notifies a `ThreadScope` when its thread creates a task."""
+
+    def __init__(self, wrapped: Callable[..., Any] | None) -> None:
+        self._wrapped = wrapped
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, /, **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = (
+            asyncio.Task(coro, loop=loop, **options) if self._wrapped is None else self._wrapped(loop, coro, **options)
+        )
+        if (scope := current_scope.get()) is not None:
+            scope.deliver_soon(loop)
+        return task
