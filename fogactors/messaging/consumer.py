@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any, TypeVar
 
 import anyio
@@ -19,6 +19,7 @@ from fogactors.core.failure import failure_of
 from fogactors.core.signals import ctrl_c_raises
 from fogactors.errors import BusError, leaves
 from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.threads import ThreadPool
 
 T = TypeVar("T")
 
@@ -31,12 +32,14 @@ class ConcurrentConsumer(ConsumerActor):
 
     Attributes:
         tasks: runs what ends with the actor.
+        pool: runs synchronous handlers.
         is_stopping: whether the actor is ending; what has not begun then is left to the broker.
     """
 
     def __init__(self, bus: Bus, drain_s: float = 0.0) -> None:
         super().__init__(bus)
         self.tasks: TaskGroup
+        self.pool: ThreadPool
         self._jobs: Jobs
         self._working: set[anyio.CancelScope] = set()
         self.is_stopping = False
@@ -104,6 +107,7 @@ class ConcurrentConsumer(ConsumerActor):
     async def run(self) -> None:
         end: Exception | None = None
         self._jobs = Jobs(self.ctx.mailbox.put_system)
+        self.pool = ThreadPool()
         async with anyio.create_task_group() as self.tasks:
             self.tasks.start_soon(self.background)
             try:
@@ -118,7 +122,7 @@ class ConcurrentConsumer(ConsumerActor):
                 finally:
                     for scope in tuple(self._working):  # threads notice only this
                         scope.cancel()
-                    with anyio.CancelScope(shield=True):
+                    with anyio.CancelScope(shield=True), closing(self.pool):
                         await self._jobs.close(CLOSE_S)
             self.tasks.cancel_scope.cancel()
         if end is not None:

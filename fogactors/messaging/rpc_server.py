@@ -48,7 +48,7 @@ from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.threads import Place, Threads
+from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.tracing import handling, join
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Exchange, Queue, Topology
@@ -99,7 +99,7 @@ class RPCServerOptions:
 
     Args:
         concurrency: requests that are carried out at the same time, in the event loop or, for a plain function, in
-            threads. A thread that outlasts its caller keeps its place until it ends.
+            threads. A thread that outlasts its caller keeps its slot until it ends.
         prefetch: requests that the broker hands over before they are answered; by default `concurrency`. More of them
             save a round trip, but no other server can take them.
         drain_s: seconds that running requests may take after a stop.
@@ -139,7 +139,7 @@ class RPCServer(Connected, RPCServerOptions):
             raise ConfigError(f"{self.service}: {text}")
         if not 0 <= self.drain_s < math.inf:
             raise ConfigError(f"{self.service}: drain_s must be 0 or more and finite, not {self.drain_s}")
-        self._threads = Threads(self.concurrency)
+        self._threads = ThreadLimiter(self.concurrency)
         self._handler: RequestHandler | None = None
 
     def __repr__(self) -> str:
@@ -276,7 +276,7 @@ class _Serving(ConcurrentConsumer):
     """Takes requests, carries them out, and answers."""
 
     def __init__(
-        self, session: Session, server: RPCServer, handler: RequestHandler, threads: Threads, prefetch: int
+        self, session: Session, server: RPCServer, handler: RequestHandler, threads: ThreadLimiter, prefetch: int
     ) -> None:
         super().__init__(session.bus, server.drain_s)
         self._session = session
@@ -374,17 +374,17 @@ class _Serving(ConcurrentConsumer):
         except WireError as error:
             await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=str(error)), left)
             return True
-        place: Place | None = None
+        slot: ThreadSlot | None = None
         if not handler.is_async:
-            with self.waiting(left) as waiting:  # a thread that outlasted its caller may still have the place
-                place = await self._threads.wait_place()
+            with self.waiting(left) as waiting:  # a thread that outlasted its caller may still have the slot
+                slot = await self._threads.acquire(self.pool)
             if waiting.cancelled_caught:
                 if not self.is_stopping:
                     self._dropped(request, "expired")
                 return not self.is_stopping
         join(request.correlation_id or request.id, request.id)
         with handling(request, request.service) as record_error:
-            answer = await self.limited(deadline - self.ctx.now(), self._run(request, call, place))
+            answer = await self.limited(deadline - self.ctx.now(), self._run(request, call, slot))
             if not isinstance(answer, Raw):
                 record_error(answer or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
         if answer is None:
@@ -393,9 +393,9 @@ class _Serving(ConcurrentConsumer):
             await self._reply(request, answer, deadline - self.ctx.now())
         return True
 
-    async def _run(self, request: RpcRequest, call: Callable[[], Any], place: Place | None) -> Raw | ErrorInfo:
+    async def _run(self, request: RpcRequest, call: Callable[[], Any], slot: ThreadSlot | None) -> Raw | ErrorInfo:
         try:
-            value = call() if place is None else await place.run(call)
+            value = call() if slot is None else await slot(call)
             if inspect.isawaitable(value):  # of an async function, or of a lambda around one
                 value = await value
         except BaseException as error:

@@ -10,7 +10,7 @@
 | its process crashed with it too often | a dead letter, not run |
 
 When the process is killed between any two steps, the broker delivers the event again. A retry waits at the broker and
-not here, so that a failing event keeps no place of the others. Without a group there is no queue that outlives the
+not here, so that a failing event keeps no slot of the others. Without a group there is no queue that outlives the
 connection: then a retry waits here, and an event that is given up is dropped.
 """
 
@@ -38,10 +38,10 @@ from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
-from fogactors.messaging.threads import Place, Threads
 from fogactors.store.types import Store
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
+from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import handling, join
 from fogactors.tasks.unknown import next_delay_s, unmatched
@@ -85,7 +85,7 @@ class EventHandler:
         self.name = function.name
         self.is_async = function.is_async
         self.timeout = timeout
-        self.threads = Threads(concurrency)
+        self.threads = ThreadLimiter(concurrency)
         self._fn = fn
         self._data = function.data_decoder(Event, data_type)
         self._data.ready()
@@ -108,16 +108,16 @@ class EventHandler:
             attempt=wire.attempt,
         )
 
-    async def run(self, event: Event[Any], place: Place | None) -> Literal[True]:
-        """Call the function: in the thread of `place`, or in the event loop. Raises what it raises."""
-        returned = self._fn(event) if place is None else await place.run(partial(self._fn, event))
+    async def run(self, event: Event[Any], slot: ThreadSlot | None) -> Literal[True]:
+        """Call the function: in the thread of `slot`, or in the event loop. Raises what it raises."""
+        returned = self._fn(event) if slot is None else await slot(partial(self._fn, event))
         if inspect.isawaitable(returned):  # of an async function, or of a lambda around one
             await returned
         return True
 
-    def late(self, place: Place | None) -> TimeLimitExceeded:
+    def late(self, slot: ThreadSlot | None) -> TimeLimitExceeded:
         """Return the error of a run that took too long."""
-        still_running = "" if place is None else "; it is a thread and cannot be stopped, so it may still run"
+        still_running = "" if slot is None else "; it is a thread and cannot be stopped, so it may still run"
         return TimeLimitExceeded(f"{self.name} ran longer than {self.timeout:g} s{still_running}")
 
 
@@ -330,7 +330,7 @@ class Subscriber(ConcurrentConsumer):
         if self.is_stopping:
             return None
         if not self._plan.queue:
-            await delivery.ack()  # no other process could have it, and while it waits here it must keep no place
+            await delivery.ack()  # no other process could have it, and while it waits here it must keep no slot
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
@@ -372,18 +372,18 @@ class Subscriber(ConcurrentConsumer):
             event = handler.decode(wire)
         except WireError as error:
             return await self._offer_to_others(delivery, wire, str(error))
-        place: Place | None = None
+        slot: ThreadSlot | None = None
         if not handler.is_async:
-            # A thread that exceeded its time may still have the place. This wait is no part of the next run's time.
+            # A thread that exceeded its time may still have the slot. This wait is no part of the next run's time.
             with self.waiting(begin_by - anyio.current_time()) as waiting:
-                place = await handler.threads.wait_place(wire.event_id)
+                slot = await handler.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
                 return None if self.is_stopping else await self._put_off(delivery, wire)
         with handling(wire, self._queue) as record_error:
             try:
                 join(event.correlation_id or event.event_id, event.event_id)
-                if not await self.limited(handler.timeout, handler.run(event, place)):
-                    raise handler.late(place)
+                if not await self.limited(handler.timeout, handler.run(event, slot)):
+                    raise handler.late(slot)
             except Skip:
                 pass
             except BaseException as error:
@@ -431,7 +431,7 @@ class Subscriber(ConcurrentConsumer):
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
     async def _put_off(self, delivery: Delivery, wire: EventMessage) -> None:
-        """Return an event to the group without an attempt: threads that exceeded their time keep all places here, but
+        """Return an event to the group without an attempt: threads that exceeded their time keep all slots here, but
         another process may have one."""
         error = TimeLimitExceeded(f"no thread was free for it: calls of {self._plan.handler.name} do not end")
         if not self._plan.queue:

@@ -6,7 +6,7 @@ import asyncio
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from queue import Empty, SimpleQueue
@@ -23,6 +23,9 @@ except ImportError:
     library_marker = None
 
 T = TypeVar("T")
+
+ThreadSlot = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""A reserved thread. Call it with a function to run that function in the thread."""
 
 current_scope: Final[ContextVar[ThreadScope | None]] = ContextVar("fogactors thread scope", default=None)
 """The scope of the current worker thread. The thread's calls into the event loop inherit it."""
@@ -101,8 +104,8 @@ class ThreadPool:
     """Runs calls in threads: in as many as there are calls at the same time, each one call after the other.
 
     anyio starts them, so that `anyio.from_thread` works in a task. To let it hand over each call as well would cost
-    several times what a short call takes. The run queue limits tasks by CPU and memory; a limit of threads would be a
-    second, hidden one.
+    several times what a short call takes. The pool has no limit: the run queue limits tasks, and a `ThreadLimiter`
+    limits a handler.
     """
 
     def __init__(self) -> None:
@@ -184,6 +187,53 @@ class ThreadPool:
             self._free += 1
             if not done.done():
                 done.set_result(None)
+
+
+class ThreadLimiter:
+    """A limit on the concurrent threads of one handler.
+
+    A call that times out keeps its slot until its thread exits; otherwise hung threads would accumulate. For the same
+    reason, the limiter outlives the actor and the pool that run the handler.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._slots: asyncio.Semaphore
+        self._running: dict[str, asyncio.Event]
+
+    async def acquire(self, pool: ThreadPool, key: str = "") -> ThreadSlot:
+        """Wait for a free slot, which the caller must use exactly once.
+
+        Args:
+            pool: The pool that will run the call.
+            key: If not empty, first wait for any running call with the same key.
+        """
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:  # Threads cannot release their slots once their event loop has closed.
+            self._loop, self._slots, self._running = loop, asyncio.Semaphore(self._limit), {}
+        slots, running = self._slots, self._running
+        while key and key in running:
+            await running[key].wait()
+        await slots.acquire()
+        finished = running[key] = asyncio.Event()
+
+        def release() -> None:
+            if running.get(key) is finished:
+                del running[key]
+            finished.set()
+            slots.release()
+
+        async def run(function: Callable[[], Any]) -> Any:
+            call = ThreadCall(function)
+            try:
+                await pool.run(call)
+                return call.result()
+            finally:
+                if not call.abandon(lambda: release):
+                    release()
+
+        return run
 
 
 class ThreadScope:
