@@ -21,6 +21,7 @@ from weakref import WeakSet
 import anyio
 
 from fogactors.blocking.loop import LoopThread, after_fork, check_thread, current
+from fogactors.bridge import LoopCall
 from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
 
@@ -91,32 +92,32 @@ class _OpenContext(Generic[A]):
         self._opened: Future[A] = Future()
         self._closing: anyio.Event
         # In a new context: the connection does not belong to the conversation of the handler that first uses it.
-        self._task = contextvars.Context().run(loop.start, self._hold)
-        self._task.add_done_callback(self._ended)
+        self._call = contextvars.Context().run(loop.start, self._hold)
+        self._call.future.add_done_callback(self._ended)
         try:
             self.inner = self._opened.result()
         except BaseException:
-            self._task.cancel()  # Ctrl-C while it connects
+            self._call.future.cancel()  # Ctrl-C while it connects
             raise
 
     @property
     def error(self) -> BaseException | None:
         """Why it has ended without being closed."""
-        if not self._task.done():
+        if not self._call.future.done():
             return None
-        if self._task.cancelled():
-            return BusUnavailable("the thread of the event loop has ended")
-        return _unwrap(self._task.exception() or BusUnavailable("it was closed"))
+        if self._call.future.cancelled():
+            return BusUnavailable("the event loop has stopped")
+        return _unwrap(self._call.future.exception() or BusUnavailable("it was closed"))
 
     def on_closed(self, call: Callable[[], None]) -> None:
-        self._task.add_done_callback(lambda _: call())
+        self._call.future.add_done_callback(lambda _: call())
 
-    def close(self) -> Future[None]:
-        """Begin to close it, and return the future of its end. Running handlers can use it until then."""
+    def close(self) -> LoopCall[None]:
+        """Start closing the context, and return the call to wait for. Running handlers can use it until then."""
         self.is_closing = True
         with suppress(BusUnavailable):  # the thread has ended, and the connection with it
             self.loop.start(self._set)
-        return self._task
+        return self._call
 
     async def _set(self) -> None:
         self._closing.set()
@@ -198,7 +199,7 @@ class Facade(Generic[A]):
             ended = held.close()
         self.stop("it was disconnected")
         try:
-            held.loop.wait(ended)
+            ended.result()
         except BusUnavailable:
             if held.loop.is_alive:
                 raise  # otherwise the connection has ended with its thread
@@ -323,7 +324,7 @@ def _at_exit() -> None:
     """Disconnect at the end of the program, so that running handlers finish."""
     deadline = time.monotonic() + EXIT_S
     loops: set[LoopThread] = set()
-    ending: list[tuple[Facade[Any], Future[None]]] = []
+    ending: list[tuple[Facade[Any], LoopCall[None]]] = []
     for facade in tuple(_facades):
         held = facade._held  # pyright: ignore[reportPrivateUsage]
         if held is not None and held.loop.is_alive:

@@ -14,15 +14,15 @@ import logging
 import os
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import anyio
-from anyio.from_thread import BlockingPortal
 
+from fogactors.bridge import LOOP_STOPPED, LoopCall, in_event_loop
 from fogactors.errors import BusUnavailable, ConfigError
 
-ENDED: Final = "the thread of the event loop has ended; the call may have been carried out; connect() anew"
 START_S: Final = 10.0
 """How long the thread may take to start."""
 
@@ -40,87 +40,71 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        self._is_over = self._is_asked = False
+        self._has_stopped = False
+        self._stopping = asyncio.Event()
         self._waiting: set[Future[Any]] = set()
-        ready: Future[BlockingPortal] = Future()
+        ready: Future[asyncio.AbstractEventLoop] = Future()
         self._thread = threading.Thread(target=self._run, args=(ready,), name="fogactors loop", daemon=True)
         self._thread.start()
         try:
-            self._portal = ready.result(START_S)
+            self._loop = ready.result(START_S)
         except TimeoutError:
             raise BusUnavailable(f"the thread of the event loop did not come up within {START_S:g} s") from None
 
     @property
     def is_alive(self) -> bool:
-        return not self._is_over and self.pid == os.getpid() and self._thread.is_alive()
+        return not self._has_stopped and self.pid == os.getpid() and self._thread.is_alive()
 
-    def start(self, function: Callable[..., Awaitable[T]], *args: Any) -> Future[T]:
-        """Start a function in the loop and return its future; cancelling that cancels the function.
-
-        It runs in the caller's context, so that its messages belong to the caller's conversation.
+    def start(self, function: Callable[..., Awaitable[T]], *args: Any) -> LoopCall[T]:
+        """Start a call that is cancelled if the loop stops.
 
         Raises:
-            ConfigError: an event loop runs in this thread.
-            BusUnavailable: the loop's thread has ended.
+            ConfigError: An event loop runs in the calling thread.
+            BusUnavailable: The loop has stopped.
         """
         check_thread()
-        try:
-            future = self._portal.start_task_soon(function, *args)
-        except RuntimeError as error:  # closed
-            raise BusUnavailable(ENDED) from error
-        self._waiting.add(future)
-        future.add_done_callback(self._waiting.discard)
-        if not self.is_alive:  # it may have ended before it knew this future
-            future.cancel()
-        return future
-
-    def wait(self, future: Future[T], timeout: float | None = None) -> T:
-        """Return the result of a future; cancel it when the wait is interrupted. Raises `TimeoutError`."""
-        try:
-            return future.result(timeout)
-        except CancelledError:
-            raise BusUnavailable(ENDED) from None
-        except BaseException:
-            future.cancel()  # does nothing when it is done
-            raise
+        if not self.is_alive:
+            raise BusUnavailable(LOOP_STOPPED)
+        call = LoopCall(self._loop, function, *args)
+        self._waiting.add(call.future)
+        call.future.add_done_callback(self._waiting.discard)
+        if self._has_stopped:  # The loop stopped before the call was registered.
+            call.future.cancel()
+        return call
 
     def call(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run a function in the loop and return its result. The function must have a deadline of its own."""
-        return self.wait(self.start(function, *args))
+        """Run a function in the loop and return its result. The function must enforce a timeout."""
+        return self.start(function, *args).result()
 
     def stop(self, timeout: float) -> None:
-        """End the thread within `timeout` seconds; its tasks are cancelled."""
-        self._is_asked = True
-        try:
-            self._portal.start_task_soon(self._portal.stop, True)
-        except RuntimeError:
-            return
+        """Cancel the loop's tasks and wait up to `timeout` seconds for the thread to exit."""
+        with suppress(RuntimeError):  # The loop is already closed.
+            self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(timeout)
 
-    def _run(self, ready: Future[BlockingPortal]) -> None:
+    def _run(self, ready: Future[asyncio.AbstractEventLoop]) -> None:
         try:
             anyio.run(self._main, ready)
         except BaseException as error:
             if not ready.done():
                 ready.set_exception(error)
-            _log.error("the thread of the event loop has ended: %s: %s", type(error).__name__, error)
+            _log.error("the event loop has failed: %s: %s", type(error).__name__, error)
         finally:
-            self._give_up()
+            self._cancel_calls()
 
-    def _give_up(self) -> None:
-        self._is_over = True
+    def _cancel_calls(self) -> None:
+        self._has_stopped = True
         for future in tuple(self._waiting):  # or their callers would wait forever
             future.cancel()
 
-    async def _main(self, ready: Future[BlockingPortal]) -> None:
-        async with BlockingPortal() as portal:
-            ready.set_result(portal)
-            try:
-                await portal.sleep_until_stopped()
-            finally:
-                if not self._is_asked:
-                    _log.error("the event loop ends unexpectedly, and with it all connections")
-                self._give_up()  # now, because its tasks may take a while to end
+    async def _main(self, ready: Future[asyncio.AbstractEventLoop]) -> None:
+        ready.set_result(asyncio.get_running_loop())
+        try:
+            await self._stopping.wait()
+        finally:
+            if not self._stopping.is_set():
+                _log.error("the event loop ends unexpectedly, and with it all connections")
+            self._cancel_calls()  # The remaining tasks may take a while to exit.
 
 
 _lock = threading.Lock()
@@ -140,14 +124,11 @@ def current() -> LoopThread:
 
 def check_thread() -> None:
     """Check that a call may block this thread. Raises `ConfigError` when an event loop runs in it."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return
-    raise ConfigError(
-        "this would block the event loop that runs in this thread: use the classes of `fogactors` with `async with` "
-        "there, or call it in a thread (anyio.to_thread.run_sync)"
-    )
+    if in_event_loop():
+        raise ConfigError(
+            "this would block the event loop that runs in this thread: use the classes of `fogactors` with "
+            "`async with` there, or call it in a thread (anyio.to_thread.run_sync)"
+        )
 
 
 def after_fork(call: Callable[[], None]) -> None:

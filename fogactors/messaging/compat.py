@@ -11,7 +11,7 @@ from uuid import uuid4
 
 
 class TaskStatus(Enum):
-    """The status of a `CompatTask`. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task."""
+    """The status of a task. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task."""
 
     PENDING = "pending"
     PROCESSING = "processing"

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from fogactors.blocking.facade import Facade
 from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.blocking.loop import check_thread
+from fogactors.bridge import LoopCall
 from fogactors.calls import from_json
 from fogactors.errors import FogError
 from fogactors.messaging.event import Event
-from fogactors.service.service import BLOCKED_S, loop_blocked, started_in
+from fogactors.service.service import BLOCKED_S
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
 
@@ -56,12 +57,7 @@ class BlockingService(Facade["Service"]):
         if home is None or self.is_connected:
             return super().ask(function)
         check_thread()
-        with started_in(home, lambda: function(self._service)) as (begun, returned):
-            try:
-                begun.result(BLOCKED_S)
-            except TimeoutError:
-                raise loop_blocked() from None
-            return returned.result()
+        return LoopCall(home, function, self._service).result(start_timeout=BLOCKED_S)
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         handle = call.args[0].restore_handle(from_json(stored, str), self._service)

@@ -39,7 +39,6 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -53,6 +52,7 @@ import anyio
 from anyio.lowlevel import RunVar
 from msgspec.structs import replace
 
+from fogactors.bridge import LoopCall
 from fogactors.calls import Function, from_json
 from fogactors.errors import (
     BusError,
@@ -548,7 +548,9 @@ class Service:
         async def call() -> T:
             return await function(await self._connected())
 
-        return await run_in(self.home, call) if self.home is not None and self._is_elsewhere else await call()
+        if self.home is not None and self._is_elsewhere:
+            return await LoopCall(self.home, call).wait(start_timeout=BLOCKED_S)
+        return await call()
 
     async def _connected(self) -> Link:
         here = self._here
@@ -843,53 +845,6 @@ class Service:
 
         # The function that is called may need the place of the task that calls it.
         return await waiting(lambda: self._run(call))
-
-
-async def run_in(loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[T]]) -> T:
-    """Call `function` in the event loop of another thread, and return what it returns.
-
-    Raises:
-        ConfigError: that event loop is blocked, perhaps by the very code that waits for this.
-    """
-    with started_in(loop, function) as (begun, returned):
-        try:
-            with anyio.fail_after(BLOCKED_S):
-                await asyncio.wrap_future(begun)
-        except TimeoutError:
-            raise loop_blocked() from None
-        return await asyncio.wrap_future(returned)
-
-
-@contextmanager
-def started_in(
-    loop: asyncio.AbstractEventLoop, function: Callable[[], Awaitable[T]]
-) -> Generator[tuple[Future[None], Future[T]]]:
-    """Start `function` in the event loop of another thread, and cancel it on leaving if it still runs.
-
-    Provides the futures of its begin and of what it returns.
-    """
-    begun: Future[None] = Future()
-
-    async def call() -> T:
-        if not begun.set_running_or_notify_cancel():  # nobody waits any more
-            raise asyncio.CancelledError
-        begun.set_result(None)
-        return await function()
-
-    returned = asyncio.run_coroutine_threadsafe(call(), loop)
-    try:
-        yield begun, returned
-    finally:
-        begun.cancel()
-        returned.cancel()
-
-
-def loop_blocked() -> ConfigError:
-    """Return the error of a call that the event loop of the service has not begun with in time."""
-    return ConfigError(
-        "the service runs in another event loop, which is blocked; do not block it, for instance by a synchronous "
-        "test client: call that in a thread"
-    )
 
 
 async def _wait_open(session: Session) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import anyio
 
+from fogactors.bridge import LoopCall
 from fogactors.errors import TaskError
 from fogactors.tasks.process import is_worker_process
 
@@ -69,8 +70,7 @@ class TaskSlot:
         except BaseException:
             call(self._end)
             raise
-        regained = self._regain()
-        await (regained if is_here else asyncio.wrap_future(asyncio.run_coroutine_threadsafe(regained, self._loop)))
+        await (self._regain() if is_here else LoopCall(self._loop, self._regain).wait())
         return found
 
     def _begin(self) -> None:

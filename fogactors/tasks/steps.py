@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin
 import anyio
 import anyio.to_thread
 
+from fogactors.bridge import LoopCall, in_event_loop
 from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
 from fogactors.store.types import Store
@@ -68,10 +69,10 @@ class StepStore:
         with suppress(StoreError):  # then they expire later
             await self._store.steps.expire(task_id, ttl_s)
 
-    def from_thread(self, call: Coroutine[Any, Any, T]) -> T:
+    def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run one of the methods above in the executor's event loop, and wait for it."""
         # Not `anyio.from_thread`, which refuses a thread after its time limit: its step must still be stored.
-        return asyncio.run_coroutine_threadsafe(call, self._loop).result(2 * self._wait_s)
+        return LoopCall(self._loop, method, *args).result(2 * self._wait_s)
 
 
 async def _patiently(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
@@ -135,14 +136,14 @@ class Step:
     def run_blocking(self) -> Any:
         """Do the same in the thread of a task."""
         store = self._store
-        if self._function.is_async or (store is not None and _is_in_event_loop()):
+        if self._function.is_async or (store is not None and in_event_loop()):
             raise self._function.refused("blocking_step is for plain functions; use `await ctx.step(...)`")
         with self._named():
-            value = store and store.from_thread(store.get(self._task_id, self._name))
+            value = store and store.from_thread(store.get, self._task_id, self._name)
             if value is None:
                 value = self._encode(self._call())
                 if store is not None:
-                    value = store.from_thread(store.put(self._task_id, self._name, value))
+                    value = store.from_thread(store.put, self._task_id, self._name, value)
             return self._decode(value)
 
     @contextmanager
@@ -192,11 +193,3 @@ def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], 
 def _contains_handle(hint: Any) -> bool:
     kind = get_origin(hint) or hint
     return (isinstance(kind, type) and issubclass(kind, Handle)) or any(map(_contains_handle, get_args(hint)))
-
-
-def _is_in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True

@@ -147,12 +147,12 @@ def test_ctrl_c_cancels_the_interrupted_call():
         finally:
             ended.set()
 
-    future = loop.start(sleep)
+    call = loop.start(sleep)
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)  # pytest-timeout uses SIGALRM.
     threading.Timer(0.5, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1)).start()
     try:
         with pytest.raises(KeyboardInterrupt):
-            loop.wait(future)
+            call.result()
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert ended.wait(10)

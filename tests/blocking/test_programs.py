@@ -279,8 +279,7 @@ def test_calls_end_when_the_loops_thread_dies_and_connect_starts_a_new_one(progr
     assert started.end(timeout=10) == 0, started.said
     said = started.said  # as a whole: several threads write, and a line may end behind the next
     assert said.count("the event loop ends unexpectedly, and with it all connections") == 1
-    ended = said.count("thread of the event loop has ended") - said.count("has ended: SystemExit: as a test asked")
-    assert ended == 5, said
+    assert said.count("the event loop has stopped") == 5, said
     assert "EventBus of shop has lost its connection for good" in said
     assert "over" in said
 

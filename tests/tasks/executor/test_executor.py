@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 import anyio
 import msgspec
 import pytest
-from fogactors.tasks.threads import Thread
 
 from fogactors.errors import TaskExpired, TaskFailed, TaskResultError, WorkerLost
 from fogactors.messages import TaskMessage
@@ -20,6 +19,7 @@ from fogactors.tasks.events import (
     WorkerCrashed,
 )
 from fogactors.tasks.retry import RetryPolicy
+from fogactors.tasks.threads import ThreadCall
 from fogactors.testing.kit import eventually
 from fogactors.wire import encode
 from fogactors.wire.topology import retry_exchange
@@ -158,7 +158,7 @@ async def test_a_thread_that_never_began_releases_its_share():
 
 
 async def test_an_abandoned_call_that_has_not_begun_never_runs():
-    thread = Thread(tasks.block, ("late",))
+    thread = ThreadCall(tasks.block, ("late",))
     assert not thread.abandon(lambda: pytest.fail("it has not begun"))
     thread.run()
     assert tasks.runs["late"] == 0

@@ -12,7 +12,6 @@ from typing import Any, cast
 import anyio
 import msgspec
 import pytest
-from fogactors.tasks.threads import ThreadPool
 
 from fogactors.errors import MemoryLimitExceeded
 from fogactors.messages import TaskMessage
@@ -22,6 +21,7 @@ from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import TaskDef
+from fogactors.tasks.threads import ThreadPool
 from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks
 from tests.tasks.process.test_pool import both_loops, dead

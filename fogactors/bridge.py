@@ -1,0 +1,107 @@
+"""Calls into an event loop that runs in another thread.
+
+anyio's `BlockingPortal` is not enough: it must be entered in the target loop, and starting a call blocks without a
+timeout while that loop is blocked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from concurrent.futures import CancelledError, Future
+from contextlib import contextmanager
+from typing import Any, Final, Generic, TypeVar
+
+from fogactors.errors import BusUnavailable, ConfigError
+
+T = TypeVar("T")
+
+LOOP_STOPPED: Final = "the event loop has stopped; the call may have been executed; call connect() again"
+
+
+class LoopCall(Generic[T]):
+    """A call of an async function in another thread's event loop, with a copy of the caller's context.
+
+    Args:
+        loop: The event loop.
+        function: The function to call.
+        args: Its arguments.
+
+    Attributes:
+        future: The outcome. Cancelling it cancels the call.
+
+    Raises:
+        BusUnavailable: The loop is closed.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[..., Awaitable[T]], *args: Any) -> None:
+        started: Future[None] = Future()
+        self._started = started
+
+        async def run() -> T:
+            if not started.set_running_or_notify_cancel():  # The caller has stopped waiting.
+                raise asyncio.CancelledError
+            started.set_result(None)
+            return await function(*args)
+
+        coroutine = run()
+        try:
+            self.future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+        except RuntimeError as error:
+            coroutine.close()
+            raise BusUnavailable(LOOP_STOPPED) from error
+
+    def result(self, timeout: float | None = None, *, start_timeout: float | None = None) -> T:
+        """Block until the call finishes and return its result. An interruption, such as Ctrl-C, cancels the call.
+
+        Args:
+            timeout: The seconds to wait for the result.
+            start_timeout: The seconds to wait for the loop to start the call.
+
+        Raises:
+            ConfigError: The call did not start in time, and never will.
+            TimeoutError: The call did not finish in time.
+            BusUnavailable: The loop has stopped.
+        """
+        try:
+            if start_timeout is not None:
+                with self._starting():
+                    self._started.result(start_timeout)
+            return self.future.result(timeout)
+        except CancelledError:
+            raise BusUnavailable(LOOP_STOPPED) from None
+        finally:
+            self.future.cancel()
+
+    async def wait(self, *, start_timeout: float | None = None) -> T:
+        """Wait for the result in another event loop. See `result` for `start_timeout`."""
+        try:
+            if start_timeout is not None:
+                with self._starting():
+                    async with asyncio.timeout(start_timeout):
+                        await asyncio.wrap_future(self._started)
+            return await asyncio.wrap_future(self.future)
+        finally:
+            self.future.cancel()
+
+    @contextmanager
+    def _starting(self) -> Generator[None]:
+        try:
+            yield
+        except TimeoutError:
+            if self._started.cancel():
+                raise ConfigError(
+                    "the service runs in another event loop, which is blocked; move blocking code, such as a "
+                    "synchronous test client, to a thread"
+                ) from None
+        finally:
+            self._started.cancel()
+
+
+def in_event_loop() -> bool:
+    """Return whether an event loop runs in this thread."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
