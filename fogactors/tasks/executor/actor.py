@@ -22,7 +22,6 @@ from fogactors.calls import error_info, is_json
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import TaskMessage
-from fogactors.store.breaker import GuardedStore
 from fogactors.store.flows import FLOW
 from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
@@ -60,6 +59,7 @@ from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.policy import reserve, should_help
 from fogactors.tasks.executor.run_queue import Load, RunQueue
 from fogactors.tasks.executor.settle import HeldTask, Settler, event_fields, is_delayed
+from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter

@@ -26,7 +26,6 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, WorkerLost
 from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
-from fogactors.store.breaker import GuardedStore
 from fogactors.store.types import UNCOUNTED, AttemptStart, Recorded
 from fogactors.tasks.deadletter import DIED, of_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
@@ -48,6 +47,7 @@ from fogactors.tasks.executor.attempt import (
 )
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.policy import Source
+from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.history import HistoryWriter, State
 from fogactors.tasks.retry import MAX_DELAY_S, retry_traceback, step_for
 from fogactors.tasks.tiers import Amount

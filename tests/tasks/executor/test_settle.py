@@ -8,9 +8,10 @@ import pytest
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.store import Keyspace, MemoryStore, breaker
+from fogactors.store import Keyspace, MemoryStore
 from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLettered, TaskFinished
 from fogactors.tasks.executor.settle import announce
+from fogactors.tasks.executor.store import GuardedStore
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import RESULTS
 from tests.support.timings import FAST, fast
@@ -98,7 +99,7 @@ async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
 
 async def test_reads_do_not_delay_the_recovery_check():
     store, told = MemoryStore(memory := Keyspace()), []
-    its = breaker.GuardedStore(
+    its = GuardedStore(
         store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60, timings=FAST
     )
     memory.away = True
