@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import anyio
 from msgspec.structs import replace
@@ -33,11 +33,12 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.core import ChildSpec
-from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
+from fogactors.errors import BusError, TimeLimitExceeded, WireError
 from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
+from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.types import Store
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
@@ -45,6 +46,7 @@ from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import handling, join
 from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Topology, retry_exchange
 
@@ -60,10 +62,7 @@ REFUSED_S: Final = 5.0
 MAX_SEEN: Final = 100_000
 """Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""
 STORE_TIMEOUT_S: Final = 0.5
-LATER_S: Final = 1.0
-"""How long a store that did not answer is not asked again: each question delays an event."""
-
-T = TypeVar("T")
+"""The timeout of a duplicate check. It is short because it delays the event."""
 
 
 class EventHandler:
@@ -155,7 +154,7 @@ class Deduplicator:
         self._me = secrets.token_hex(8)
         self._until: OrderedDict[str, float] = OrderedDict()
         self._holder: dict[str, str] = {}
-        self._ask_again_at = 0.0
+        self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s)
 
     async def handled(self, event_id: str) -> bool:
         """Tell whether this process has handled an event, or another one according to the store."""
@@ -165,15 +164,13 @@ class Deduplicator:
         store = self._store
         if store is None:
             return False
-        claim = await self._ask(lambda: store.claim(self._key(event_id), self._me, ttl_s=self._window_s))
+        claim = await self._breaker.try_call(lambda: store.claim(self._key(event_id), self._me, ttl_s=self._window_s))
         if claim is None:
             return False
         if claim.confirmed:
             self._remember(event_id)
             return True
-        self._holder[event_id] = (
-            claim.task_id
-        )  # the claim may be of a process that crashed; `mark` confirms it all the same
+        self._holder[event_id] = claim.task_id  # `mark` also confirms the claim of a process that crashed.
         return False
 
     async def mark(self, event_id: str) -> None:
@@ -181,7 +178,7 @@ class Deduplicator:
         self._remember(event_id)
         store, holder = self._store, self._holder.pop(event_id, None)
         if store is not None and holder is not None:
-            await self._ask(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
+            await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
         """Forget the claim of an event that was not handled."""
@@ -200,18 +197,6 @@ class Deduplicator:
         now = self._clock()
         while self._until and (next(iter(self._until.values())) <= now or len(self._until) > self._most):
             self._until.popitem(last=False)
-
-    async def _ask(self, question: Callable[[], Awaitable[T]]) -> T | None:
-        """Return the store's answer, or `None` when it is unavailable."""
-        now = anyio.current_time()
-        if now < self._ask_again_at:
-            return None
-        try:
-            with anyio.fail_after(STORE_TIMEOUT_S):
-                return await question()
-        except (StoreError, TimeoutError):
-            self._ask_again_at = now + LATER_S
-            return None
 
 
 @dataclass(slots=True)

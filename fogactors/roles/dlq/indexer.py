@@ -18,9 +18,10 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
-from fogactors.errors import ActorError, BusError, StoreError, StoreUnavailable
+from fogactors.errors import ActorError, BusError, StoreError
 from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
+from fogactors.store.breaker import within
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, publish_update
 from fogactors.wire.codec import decode
@@ -244,11 +245,7 @@ class DLQIndexer(Actor[Step]):
 
     async def _ask(self, answer: Awaitable[T]) -> T:
         """Wait for the index's answer. Raises `StoreError`."""
-        try:
-            with anyio.fail_after(self._timings.index_timeout_s):
-                result = await answer
-        except TimeoutError:
-            raise StoreUnavailable(f"silent for {self._timings.index_timeout_s:g} s") from None
+        result = await within(self._timings.index_timeout_s, answer)
         self._emit_away(away=False)
         return result
 

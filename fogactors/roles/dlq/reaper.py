@@ -28,7 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final, ParamSpec, TypeVar
+from typing import Final, ParamSpec
 
 import anyio
 
@@ -41,6 +41,7 @@ from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskRe
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
 from fogactors.roles.dlq.indexer import DLQIndexer
+from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.types import Recorded
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
@@ -74,7 +75,6 @@ Step = Callable[[], Awaitable[bool]]
 """Work for the reaper. It returns whether it is done; otherwise it is called again later."""
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -101,7 +101,8 @@ class DLQReaper(ConsumerActor):
         self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
         self._dlq = context.dlq
         self._now = context.now
-        self._ask_again_at = 0.0
+        # A rejected call to the index must not keep results from being recorded.
+        self._breaker = CircuitBreaker(self._timings.store_timeout_s, self._timings.retry_s, opens_on=StoreUnavailable)
         self._results: list[Delivery] = []
 
     async def run(self) -> None:
@@ -212,11 +213,11 @@ class DLQReaper(ConsumerActor):
             if replay is None:
                 return True
             # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
-            known = await self._ask(self._store.letters.get, letter.id)
+            known = await self._breaker.try_call(self._store.letters.get, letter.id)
             if known is not None and known.generation > letter.generation:
                 return True
             at, by = self._now(), self._worker
-            record = await self._ask(self._store.result, letter.task_id) if letter.task_id is not None else None
+            record = await self._breaker.try_call(self._store.result, letter.task_id) if letter.task_id else None
             if known is not None and known.generation == letter.generation and known.state == "replayed":
                 # A reaper that crashed in between may have marked it without publishing its fate.
                 at, by = known.since or at, known.by
@@ -231,7 +232,7 @@ class DLQReaper(ConsumerActor):
                 self._emit_replayed(letter, at)
             held.fate = DeadLetterUpdate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
-        await self._ask(self._store.letters.mark, held.fate)
+        await self._breaker.try_call(self._store.letters.mark, held.fate)
         return await self._accepted(publish_update, self.bus, held.fate, timeout=self._publish_s)
 
     def _replay_of(self, letter: DeadLetter) -> Replay | None:
@@ -276,9 +277,11 @@ class DLQReaper(ConsumerActor):
             for delivery in taken:
                 tasks.start_soon(record, delivery)
         self._results[: len(taken)] = left
-        if self._results and not left:  # results that came meanwhile wait behind the letters that did
+        if len(left) == len(taken):
+            return False
+        if self._results:  # New results, and those that the breaker rejected during its trial call.
             self.put(self._record_results)
-        return not left
+        return True
 
     async def _record_pending(self, delivery: Delivery) -> bool:
         try:
@@ -315,24 +318,7 @@ class DLQReaper(ConsumerActor):
     # -- the store and the broker
 
     async def _record(self, result: TaskResult) -> Recorded | None:
-        return await self._ask(self._store.record, result, ttl_s=self._result_ttl_s)
-
-    async def _ask(self, call: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T | None:
-        """Call the store. Return None if it does not answer.
-
-        An unavailable store is asked only once a second: each question to one that hangs would delay all that waits
-        behind it by `Timings.store_timeout_s`.
-        """
-        if anyio.current_time() < self._ask_again_at:
-            return None
-        try:
-            with anyio.fail_after(self._timings.store_timeout_s):
-                return await call(*args, **kwargs)
-        except (StoreUnavailable, TimeoutError):
-            self._ask_again_at = anyio.current_time() + self._timings.retry_s
-        except (StoreError, WireError):  # it refuses this question, or its answer cannot be read
-            pass
-        return None
+        return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
     async def _publish(self, exchange: str, letter: DeadLetter) -> bool:
         return await self._accepted(publish_dead_letter, self.bus, exchange, letter, timeout=self._publish_s)

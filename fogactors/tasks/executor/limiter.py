@@ -13,17 +13,18 @@ from __future__ import annotations
 
 import asyncio
 from bisect import insort
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import UTC
-from typing import Final, TypeVar
+from typing import Final
 from uuid import uuid4
 
 import anyio
 
-from fogactors.errors import StoreError, StoreUnavailable, TaskArgumentError
+from fogactors.errors import StoreError, TaskArgumentError
+from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
 from fogactors.store.types import Store
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
@@ -32,26 +33,24 @@ from fogactors.tasks.executor.settle import HeldTask, event_fields
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.task import Limit
 
-T = TypeVar("T")
-
 AHEAD_S: Final = 4.0
 """A task returns this long before its turn, and leaves only for at least as long: a return costs as much as a run."""
 FRONT: Final = 500
 """The positions of one limit that may wait in executors."""
-MOST_WAITING: Final = 1000
+MAX_WAITING: Final = 1000
 """Tasks that may wait in one executor."""
-ANSWER_S: Final = 2.0
+STORE_TIMEOUT_S: Final = 2.0
 """The deadline of one call to the store."""
 OUTAGE_DELAY_S: Final = 16.0
-"""The delay of tasks beyond `MOST_WAITING` while the store is unavailable."""
+"""The delay of tasks beyond `MAX_WAITING` while the store is unavailable."""
 
-FASTEST_S: Final = 0.004
-SLOWEST_S: Final = 0.5
+MIN_INTERVAL_S: Final = 0.004
+MAX_INTERVAL_S: Final = 0.5
 """The range of the estimated time between two starts. The upper end keeps tasks near in case runs become shorter."""
-SAFE_GUESS_S: Final = 16.0
+SAFE_ESTIMATE_S: Final = 16.0
 """A wrong estimate may leave permits unused. Up to this delay half of it is relied on, and beyond only a fifth."""
-LONGEST_GUESS_S: Final = 64.0
-LONGEST_DELAY_S: Final = 1024.0
+MAX_ESTIMATE_S: Final = 64.0
+MAX_DELAY_S: Final = 1024.0
 """The longest delay by an estimated run time, and by a rate. The tasks before this one may be short, or cancelled."""
 
 RENEW_AFTER: Final = 0.2
@@ -64,20 +63,20 @@ def delay_for(permit: Permit, wait: Wait) -> float:
     by_rate_s = wait.rate_s + wait.position * permit.interval_s
     # A stall of up to a lease may be a crashed holder, which says nothing about run times.
     run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s) if wait.run_s else wait.stalled_s
-    pace_s = min(max(FASTEST_S, wait.lag_s) + (run_s / permit.at_once if permit.at_once else 0.0), SLOWEST_S)
+    pace_s = min(max(MIN_INTERVAL_S, wait.lag_s) + (run_s / permit.at_once if permit.at_once else 0.0), MAX_INTERVAL_S)
     turn_s = (wait.position - permit.at_once) * pace_s
-    by_guess_s = max(min(turn_s / 2, SAFE_GUESS_S), min(turn_s / 5, LONGEST_GUESS_S))
-    spare_s = max(min(by_rate_s - AHEAD_S, LONGEST_DELAY_S), by_guess_s)
+    by_guess_s = max(min(turn_s / 2, SAFE_ESTIMATE_S), min(turn_s / 5, MAX_ESTIMATE_S))
+    spare_s = max(min(by_rate_s - AHEAD_S, MAX_DELAY_S), by_guess_s)
     return max(spare_s, AHEAD_S) if spare_s >= AHEAD_S or wait.position >= FRONT else 0.0
 
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A task that has asked for a permit. `again_at`: when it asks again, on the event loop's clock."""
+    """A task that has asked for a permit. `retry_at`: when it asks again, on the event loop's clock."""
 
     held: HeldTask
     permit: Permit
-    again_at: float = 0.0
+    retry_at: float = 0.0
 
 
 @dataclass(slots=True)
@@ -118,11 +117,12 @@ class Limiter:
         self._channel = f"fog:limit:{self._service}"
         self._requests: dict[HeldTask, _Request] = {}
         self._waiting: dict[str, _Waiting] = {}
-        self._ended: dict[HeldTask, anyio.Event] = {}
+        self._finished: dict[HeldTask, anyio.Event] = {}
         """The tasks that have a permit."""
         self._keepers: dict[HeldTask, asyncio.Task[None]] = {}
         self._is_needed = anyio.Event()
-        self._unavailable_until: float | None = None
+        timeout_s = min(STORE_TIMEOUT_S, config.limit_lease_s / 2)
+        self._breaker = CircuitBreaker(timeout_s, config.timings.limit_poll_s / 2, self._report)
 
     # -- asking
 
@@ -138,20 +138,22 @@ class Limiter:
         request = self._requests.get(held) or self._add(held, self._permit(held, limit))
         permit, asked = request.permit, self._loop.time()
         # Set before the call, because a notification may arrive before the reply.
-        request.again_at = asked + self._config.timings.limit_poll_s
+        request.retry_at = asked + self._config.timings.limit_poll_s
         try:
-            wait = await self._ask(permit)
+            wait = await self._breaker.call(self._store.limits.acquire, permit)
         except StoreError:
-            return OUTAGE_DELAY_S if len(self._requests) > MOST_WAITING else 0.0
+            return OUTAGE_DELAY_S if len(self._requests) > MAX_WAITING else 0.0
         if wait is None:
             self.forget(held)
             if permit.at_once:
-                ended = self._ended[held] = anyio.Event()
+                finished = self._finished[held] = anyio.Event()
                 # Not a job of the executor: a thread outlives an executor that restarts, and so must its permit.
-                self._keepers[held] = self._loop.create_task(self._keep(held, permit, asked, ended), context=Context())
+                self._keepers[held] = self._loop.create_task(
+                    self._keep(held, permit, asked, finished), context=Context()
+                )
             return None
-        request.again_at = min(request.again_at, self._loop.time() + wait.again_s)
-        if len(self._requests) <= MOST_WAITING:
+        request.retry_at = min(request.retry_at, self._loop.time() + wait.again_s)
+        if len(self._requests) <= MAX_WAITING:
             return delay_for(permit, wait)
         return delay_for(permit, wait) or (AHEAD_S if wait.position else MIN_STEP_S)
 
@@ -167,21 +169,9 @@ class Limiter:
             lease_s=self._config.limit_lease_s,
         )
 
-    async def _ask(self, permit: Permit) -> Wait | None:
-        """Call the store through a circuit breaker, so that a silent store does not fill the slots with requests."""
-        if self._unavailable_until is not None:
-            if self._loop.time() < self._unavailable_until:
-                raise StoreUnavailable
-            self._unavailable_until = self._loop.time() + ANSWER_S
-        try:
-            wait = await _within(min(ANSWER_S, permit.lease_s / 2), self._store.limits.acquire(permit))
-        except StoreError as error:
-            if self._unavailable_until is None:
-                self._emit(LimitsUnavailable(at=self._config.now(), worker=self._config.worker, error=str(error)))
-            self._unavailable_until = self._loop.time() + self._config.timings.limit_poll_s / 2
-            raise
-        self._unavailable_until = None
-        return wait
+    def _report(self, error: str) -> None:
+        if error:
+            self._emit(LimitsUnavailable(at=self._config.now(), worker=self._config.worker, error=error))
 
     # -- waiting
 
@@ -203,20 +193,20 @@ class Limiter:
 
     async def withdraw(self, held: HeldTask, limit: Limit) -> None:
         """Take a task that will never run off the waiting list, so that the next one need not wait for it."""
-        if self._unavailable_until is None:
+        if not self._breaker.is_open:
             with suppress(StoreError, TaskArgumentError):
-                await _within(ANSWER_S, self._store.limits.release(self._permit(held, limit), 0.0))
+                await within(STORE_TIMEOUT_S, self._store.limits.release(self._permit(held, limit), 0.0))
 
     async def listen(self) -> None:
         """Wake the tasks that the store calls, from the first wait on. Runs until cancelled."""
         await self._is_needed.wait()
         while True:
             with suppress(StoreError):
-                async with self._store.listen(self._channel) as notices:
+                async with self._store.listen(self._channel) as notifications:
                     for waiting in self._waiting.values():  # their notices may have been missed
                         self._call(waiting, waiting.requests[0].permit.ticket)
-                    async for notice in notices:
-                        key, _, ticket = notice.partition("\n")
+                    async for notification in notifications:
+                        key, _, ticket = notification.partition("\n")
                         if key in self._waiting:
                             self._call(self._waiting[key], ticket)
             await anyio.sleep(self._config.timings.limit_poll_s)
@@ -229,12 +219,12 @@ class Limiter:
     def _call(self, waiting: _Waiting, ticket: str) -> None:
         """Wake a ticket, and earlier ones, which are missing from the store's list."""
         first = waiting.requests[0]
-        first.again_at = min(first.again_at, self._loop.time() + PASS_AGAIN_S)  # the ticket may not come
+        first.retry_at = min(first.retry_at, self._loop.time() + PASS_AGAIN_S)  # the ticket may not come
         self._set_timer(waiting)
         for request in waiting.requests:
             if request.permit.ticket > ticket:
                 break
-            request.again_at = 0.0
+            request.retry_at = 0.0
             self._wake(request.held)
 
     def _set_timer(self, waiting: _Waiting) -> None:
@@ -242,14 +232,14 @@ class Limiter:
             waiting.timer.cancel()
         if waiting.requests:
             first = waiting.requests[0]
-            waiting.timer = self._loop.call_at(first.again_at, self._wake, first.held)
+            waiting.timer = self._loop.call_at(first.retry_at, self._wake, first.held)
 
     # -- running
 
     def release(self, held: HeldTask) -> None:
         """Give up the permit of a task, if it has one."""
-        if (ended := self._ended.pop(held, None)) is not None:
-            ended.set()
+        if (finished := self._finished.pop(held, None)) is not None:
+            finished.set()
 
     async def close(self) -> None:
         """Drop all requests, and release all permits except those of threads that run on."""
@@ -259,15 +249,15 @@ class Limiter:
         for held in over:
             self.release(held)
         if over:
-            await asyncio.wait(over.values(), timeout=ANSWER_S)
+            await asyncio.wait(over.values(), timeout=STORE_TIMEOUT_S)
 
-    async def _keep(self, held: HeldTask, permit: Permit, since: float, ended: anyio.Event) -> None:
+    async def _keep(self, held: HeldTask, permit: Permit, since: float, finished: anyio.Event) -> None:
         """Renew a permit until its task has ended, then release it. `since`: when it was asked for."""
         sure_s, is_lost = permit.lease_s * STOP_AFTER, False
 
         def lose() -> None:
             nonlocal is_lost
-            if not is_lost and not ended.is_set():
+            if not is_lost and not finished.is_set():
                 is_lost, still_running = True, held.definition.mode == "thread" and held.started is not None
                 self._emit(
                     PermitLost(
@@ -279,24 +269,18 @@ class Limiter:
 
         expiry = self._loop.call_at(since + sure_s, lose)
         try:
-            while not await _is_set_within(permit.lease_s * RENEW_AFTER, ended):
+            while not await _is_set_within(permit.lease_s * RENEW_AFTER, finished):
                 asked = self._loop.time()
                 with suppress(StoreError):
-                    is_held = await _within(ANSWER_S, self._store.limits.renew(permit))
+                    is_held = await within(STORE_TIMEOUT_S, self._store.limits.renew(permit))
                     expiry.cancel()
                     expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
             run_s = self._loop.time() - since if held.started else 0.0
             with suppress(StoreError):  # then the lease ends by itself
-                await _within(ANSWER_S, self._store.limits.release(permit, run_s))
+                await within(STORE_TIMEOUT_S, self._store.limits.release(permit, run_s))
         finally:
             expiry.cancel()
             del self._keepers[held]
-
-
-async def _within(seconds: float, call: Awaitable[T]) -> T:
-    with anyio.move_on_after(seconds):
-        return await call
-    raise StoreUnavailable(f"the store did not answer within {seconds:g} s")
 
 
 async def _is_set_within(seconds: float, event: anyio.Event) -> bool:

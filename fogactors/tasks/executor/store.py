@@ -1,7 +1,4 @@
-"""A circuit breaker around the store, for an executor that must not wait for it.
-
-Each call has a deadline. While the store is unavailable, only one call a second is let through.
-"""
+"""The store operations of an executor, which continues without a reply while the store is unavailable."""
 
 from __future__ import annotations
 
@@ -13,8 +10,9 @@ from uuid import uuid4
 
 import anyio
 
-from fogactors.errors import StoreError, WireError
+from fogactors.errors import StoreError
 from fogactors.messages import TaskMessage, TaskResult
+from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.clock import Clock
 from fogactors.store.types import AttemptStart, Recorded, Store
 from fogactors.tasks.events import ResultUnrecorded
@@ -46,13 +44,11 @@ class GuardedStore:
         timings: Timings,
     ) -> None:
         self._store = store
-        self._timings = timings
         self._worker = worker
         self._emit = emit
         self._now = now
         self._result_ttl_s = result_ttl_s
-        self._unavailable = False
-        self._ask_again_at = 0.0
+        self._breaker = CircuitBreaker(timings.store_timeout_s, timings.retry_s, self._report)
         self.unrecorded = 0
 
     @property
@@ -63,23 +59,23 @@ class GuardedStore:
     @property
     def is_unavailable(self) -> bool:
         """Whether the last call failed."""
-        return self._unavailable
+        return self._breaker.is_open
 
-    async def read(self, question: Callable[[], Awaitable[T]]) -> T | None:
+    async def read(self, function: Callable[[], Awaitable[T]]) -> T | None:
         """Make a call that only reads. Return `None` if the store does not answer."""
-        return await self._ask(question, reads=True)
+        return await self._breaker.try_call(function, can_close=False)
 
     async def read_clock(self) -> None:
         """Read the store's clock. If it does not answer, the next heartbeat reads it."""
-        await self._ask(self._store.read_clock, reads=True)
+        await self._breaker.try_call(self._store.read_clock, can_close=False)
 
     async def record(self, result: TaskResult) -> Recorded | None:
         """Store a result. Return `None` if the store is unavailable."""
-        return await self._ask(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
+        return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
     async def record_new(self, results: Sequence[TaskResult]) -> list[int]:
         """Store several results at once, as `Store.record_new` does. Return the positions of those not stored."""
-        others = await self._ask(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
+        others = await self._breaker.try_call(lambda: self._store.record_new(results, ttl_s=self._result_ttl_s))
         return list(range(len(results))) if others is None else others
 
     async def result(self, task: TaskMessage) -> TaskResult | None:
@@ -88,7 +84,7 @@ class GuardedStore:
         Return `None` if there is none, or if the store does not answer. Then the task may run twice, but it has one
         result.
         """
-        result = await self._ask(lambda: self._store.result(task.id), reads=True)
+        result = await self._breaker.try_call(lambda: self._store.result(task.id), can_close=False)
         return result if result is not None and result.generation >= task.generation else None
 
     def start_of(self, task: TaskMessage) -> AttemptStart:
@@ -106,48 +102,21 @@ class GuardedStore:
 
         Return `None` if the store does not answer; the attempt may run then.
         """
-        return await self._ask(lambda: self._store.begin(start, ttl_s=self._result_ttl_s + limit_s))
+        return await self._breaker.try_call(lambda: self._store.begin(start, ttl_s=self._result_ttl_s + limit_s))
 
     async def release_start(self, start: AttemptStart) -> None:
         """Release a start, so that it does not count as a crash.
 
         This call is made even while the store is considered unavailable, because an unreleased start counts as a crash.
         """
-        with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
+        with anyio.move_on_after(self._breaker.timeout_s), suppress(StoreError):
             await self._store.release_start(start)
 
     async def check_recovery(self) -> None:
         """Ask an unavailable store whether it has recovered, so that this is noticed without any task."""
-        if self._unavailable:
-            await self._ask(lambda: self._store.begin(_PROBE, ttl_s=1.0))
-
-    async def _ask(self, question: Callable[[], Awaitable[T]], *, reads: bool = False) -> T | None:
-        if self._unavailable:
-            now = anyio.current_time()
-            if reads or now < self._ask_again_at:  # reads do not show that the store accepts writes
-                return None
-            # Later calls fail at once while this one waits for its answer.
-            self._ask_again_at = now + self._timings.store_timeout_s + self._timings.retry_s
-        answer: T | None = None
-        error = f"silent for {self._timings.store_timeout_s:g} s"
-        # Not fail_after, which costs twice as much.
-        with anyio.move_on_after(self._timings.store_timeout_s):
-            try:
-                answer, error = await question(), ""
-            except WireError:  # the store did answer, but the answer cannot be read
-                error = ""
-            except StoreError as unavailable:  # or refused: a missing permission must not fail the tasks
-                error = str(unavailable) or type(unavailable).__name__
-        if error or not reads:  # a full store still answers reads
-            self._report(error)
-        return answer
+        if self._breaker.is_open:
+            await self._breaker.try_call(lambda: self._store.begin(_PROBE, ttl_s=1.0))
 
     def _report(self, error: str) -> None:
-        if error:
-            self._ask_again_at = anyio.current_time() + self._timings.retry_s
-        if bool(error) != self._unavailable:
-            self._unavailable = bool(error)
-            at, count = self._now(), self.unrecorded
-            self._emit(
-                ResultUnrecorded(at=at, worker=self._worker, away=self._unavailable, unrecorded=count, error=error)
-            )
+        at, count = self._now(), self.unrecorded
+        self._emit(ResultUnrecorded(at=at, worker=self._worker, away=bool(error), unrecorded=count, error=error))

@@ -1,0 +1,87 @@
+"""Timeouts and a circuit breaker for store calls."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import anyio
+
+from fogactors.errors import StoreError, StoreUnavailable, WireError
+
+T = TypeVar("T")
+
+
+async def within(timeout_s: float, call: Awaitable[T]) -> T:
+    """Await a store call. Raises `StoreUnavailable` after `timeout_s` seconds."""
+    with anyio.move_on_after(timeout_s):  # `fail_after` costs twice as much.
+        return await call
+    raise StoreUnavailable(f"the store did not reply within {timeout_s:g} s")
+
+
+@dataclass(slots=True)
+class CircuitBreaker:
+    """A guard that keeps an unresponsive store from delaying every caller by a full timeout.
+
+    A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. A reply closes
+    the breaker, even if it is an error that is not in `opens_on`.
+
+    Attributes:
+        timeout_s: The timeout of each call.
+        retry_s: The delay between a failure and the next trial call.
+        on_change: Called with the error message when the breaker opens, and with an empty string when it closes.
+        opens_on: The errors that count as failures. By default these include rejections, such as a missing permission.
+        is_open: Whether the store is considered unavailable.
+    """
+
+    timeout_s: float
+    retry_s: float
+    on_change: Callable[[str], None] = lambda _: None
+    opens_on: type[StoreError] = StoreError
+    is_open: bool = field(default=False, init=False)
+    _retry_at: float = field(default=0.0, init=False)
+
+    async def call(self, function: Callable[..., Awaitable[T]], *args: object, can_close: bool = True) -> T:
+        """Call the store and return its reply.
+
+        Args:
+            function: The store operation.
+            args: Its arguments.
+            can_close: Whether a reply proves recovery. Pass false for a read if writes matter, because a full store
+                still serves reads. Such a call is never a trial call.
+
+        Raises:
+            StoreError: The breaker is open, or the call failed or timed out.
+            WireError: The reply is malformed.
+        """
+        if self.is_open:
+            now = anyio.current_time()
+            if not can_close or now < self._retry_at:
+                raise StoreUnavailable("the store has not recovered from its last failure")
+            self._retry_at = now + self.timeout_s + self.retry_s  # Allow one trial call at a time.
+        try:
+            reply = await within(self.timeout_s, function(*args))
+        except self.opens_on as error:
+            self._retry_at = anyio.current_time() + self.retry_s
+            self._set_error(str(error) or type(error).__name__)
+            raise
+        except (StoreError, WireError):
+            if can_close:
+                self._set_error("")
+            raise
+        if can_close:
+            self._set_error("")
+        return reply
+
+    async def try_call(self, function: Callable[..., Awaitable[T]], *args: object, can_close: bool = True) -> T | None:
+        """Call the store like `call`, but return `None` instead of raising."""
+        try:
+            return await self.call(function, *args, can_close=can_close)
+        except (StoreError, WireError):
+            return None
+
+    def _set_error(self, error: str) -> None:
+        if self.is_open != bool(error):
+            self.is_open = bool(error)
+            self.on_change(error)
