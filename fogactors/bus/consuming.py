@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import anyio
 from msgspec import Struct
@@ -15,6 +16,31 @@ from fogactors.errors import ActorError, BusError, BusUnavailable
 
 CLOSE_S: Final = 3.0
 """How long closing the channels may take."""
+FIRST_RETRY_S: Final = 0.1
+MAX_RETRY_S: Final = 5.0
+
+T = TypeVar("T")
+
+
+async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], for_s: float = math.inf) -> T:
+    """Call `publish` with exponential backoff until the broker accepts the message, and return its result.
+
+    Consumers use this instead of requeuing a delivery, which would count as a crash and run the handler again.
+
+    Raises:
+        BusError: The connection is lost, or the next attempt would start over `for_s` seconds after the first failure.
+    """
+    delay_s, deadline = FIRST_RETRY_S, math.inf
+    while True:
+        try:
+            return await publish()
+        except BusError:
+            now = anyio.current_time()
+            deadline = min(deadline, now + for_s)
+            if not bus.is_open or now + delay_s > deadline:
+                raise
+        await anyio.sleep(delay_s)
+        delay_s = min(2 * delay_s, MAX_RETRY_S)
 
 
 class ConsumerLost(Struct, frozen=True):

@@ -30,7 +30,7 @@ import anyio
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
-from fogactors.bus.consuming import CLOSE_S
+from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.core import ChildSpec
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
@@ -56,9 +56,6 @@ CRASH_LIMIT: Final = 10
 """After so many it is given up. A lost connection counts as well; the broker would discard the event after 20."""
 MISMATCH_REPORT_S: Final = 60.0
 """The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
-REFUSED_S: Final = 5.0
-"""The longest pause before a message that the broker refuses is published again."""
-
 MAX_SEEN: Final = 100_000
 """Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""
 STORE_TIMEOUT_S: Final = 0.5
@@ -504,19 +501,7 @@ class Subscriber(ConcurrentConsumer):
         await self._ack(delivery)
 
     async def _publish(self, publish: Callable[..., Awaitable[None]]) -> None:
-        """Publish until the broker takes the message. Raises `BusError` when the connection is lost.
-
-        To requeue the event instead would count as a crash, and call the handler again for nothing.
-        """
-        wait_s = 0.1
-        while True:
-            try:
-                return await publish(timeout=self._plan.publish_timeout_s)
-            except BusError:
-                if not self.bus.is_open:
-                    raise
-            await anyio.sleep(wait_s)
-            wait_s = min(2 * wait_s, REFUSED_S)
+        await retry_publish(self.bus, partial(publish, timeout=self._plan.publish_timeout_s))
 
     def _about(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {

@@ -23,6 +23,7 @@ import anyio
 from msgspec import Struct
 
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
+from fogactors.bus.consuming import retry_publish
 from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, WorkerLost
 from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
@@ -64,9 +65,6 @@ CRASHES_ALLOWED: Final = 3
 
 RECHECK_CRASHES_S: Final = 1.0
 """The wait before the crashes are counted again and the task is given up for them."""
-
-PUBLISH_AGAIN_S: Final = 0.1
-"""The wait before the second try to publish; it doubles with each further one."""
 
 STEP_ARGS_BYTES: Final = 128 * 1024
 """The largest arguments that are copied into the dead letter of a flow's step. A gather may exceed any message."""
@@ -199,32 +197,24 @@ class Settler:
         If the step raises anything else than a `BusError`, it would do so at the next executor too. Then the message
         becomes a dead letter.
         """
-        wait_s, until = PUBLISH_AGAIN_S, 0.0
-        refuse: Callable[[], Awaitable[None]] | None = None
-        while True:
+        try:
             try:
-                if refuse is None:
-                    return await step()
-                return await refuse()
+                return await retry_publish(self._bus, step, self._publish_timeout_s)
             except BusError:
-                now = anyio.current_time()
-                until = until or now + self._publish_timeout_s
-                if not self._bus.is_open or now + wait_s > until:
-                    # Without a connection the requeue does nothing, and the broker delivers the task again anyway. With
-                    # one the start stays in the store: a task that can never be settled must not run for ever.
-                    if self._bus.is_open:
-                        self._keep_start(delivery)
-                    await delivery.requeue()
-                    return None
+                raise
             except Exception as error:
                 self._keep_start(delivery)
-                if refuse is not None:
-                    await delivery.reject()  # the broker dead-letters it, but without the reason
-                    return None
                 refuse = partial(self.refuse, delivery, unhandled(delivery, error, self._now()), None)
-                continue
-            await anyio.sleep(wait_s)
-            wait_s *= 2
+            await retry_publish(self._bus, refuse, self._publish_timeout_s)
+        except BusError:
+            # Without a connection, the requeue does nothing and the broker redelivers the task. With one, the start
+            # stays in the store, so that a task that can never be settled does not run forever.
+            if self._bus.is_open:
+                self._keep_start(delivery)
+            await delivery.requeue()
+        except Exception:
+            await delivery.reject()  # The broker dead-letters it, but without the reason.
+        return None
 
     def _keep_start(self, delivery: Delivery) -> None:
         """Leave the start of a delivery in the store, where it counts as a crash."""
