@@ -22,13 +22,14 @@ MAX_RETRY_S: Final = 5.0
 T = TypeVar("T")
 
 
-async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], for_s: float = math.inf) -> T:
+async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s: float = math.inf) -> T:
     """Call `publish` with exponential backoff until the broker accepts the message, and return its result.
 
     Consumers use this instead of requeuing a delivery, which would count as a crash and run the handler again.
 
     Raises:
-        BusError: The connection is lost, or the next attempt would start over `for_s` seconds after the first failure.
+        BusError: The connection is lost, or the next attempt would start over `timeout_s` seconds after the first
+            failure.
     """
     delay_s, deadline = FIRST_RETRY_S, math.inf
     while True:
@@ -36,7 +37,7 @@ async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], for_s: fl
             return await publish()
         except BusError:
             now = anyio.current_time()
-            deadline = min(deadline, now + for_s)
+            deadline = min(deadline, now + timeout_s)
             if not bus.is_open or now + delay_s > deadline:
                 raise
         await anyio.sleep(delay_s)

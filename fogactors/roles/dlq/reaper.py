@@ -28,15 +28,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final, ParamSpec
+from typing import Final
 
 import anyio
 
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
-from fogactors.calls import brief
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
-from fogactors.errors import BusError, FogError, StoreError, StoreUnavailable, WireError
+from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
@@ -55,8 +54,8 @@ from fogactors.tasks.deadletter import (
     unhandled,
     unreadable,
 )
-from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult, TaskDeadLettered
-from fogactors.tasks.executor.settle import announce
+from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult
+from fogactors.tasks.executor.settle import announce, dead_lettered
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING
@@ -71,10 +70,8 @@ UNTOLD: Final = "result.untold"
 """The type of a result in `results.pending` that nobody was told of; an executor announces its own before it publishes
 them there. `reply_to` is the task's."""
 
-Step = Callable[[], Awaitable[bool]]
-"""Work for the reaper. It returns whether it is done; otherwise it is called again later."""
-
-P = ParamSpec("P")
+Step = Callable[[], Awaitable[None]]
+"""Work for the reaper. If it raises `BusError`, it is retried later."""
 
 
 @dataclass(slots=True, eq=False)
@@ -113,41 +110,43 @@ class DLQReaper(ConsumerActor):
     async def on_message(self, message: Step) -> None:
         if not self.bus.is_open:
             return  # the link is about to restart this actor, and a publish would wait for it and delay that
-        if not await message():
-            # Not requeued: the broker would deliver it again at once, and again.
+        try:
+            await message()
+        except BusError:
+            # A requeued message would return immediately, and `retry_publish` would block the other steps.
             self.ctx.send_after(self._timings.retry_s, message)
 
     # -- dead letters
 
-    async def _reap_or_store(self, held: _Held) -> bool:
+    async def _reap_or_store(self, held: _Held) -> None:
         try:
-            return await self._reap(held)
+            await self._reap(held)
+        except BusError:
+            raise
         except Exception as error:  # it would be raised again each time, so the letter is kept together with it
-            return await self._store_bytes(held, error)
+            await self._store_bytes(held, error)
 
-    async def _reap(self, held: _Held) -> bool:
-        """Take the steps in the module's table. Return false if one was refused."""
+    async def _reap(self, held: _Held) -> None:
+        """Take the steps in the module's table. Raises `BusError` if a publish fails."""
         delivery = held.delivery
         letter = held.letter = held.letter or self._read(delivery)
         given_up_by_broker = delivery.type != DEAD_LETTER_TYPE
         if given_up_by_broker and not held.ended:
             result = result_of(letter)
-            if result is not None and not await self._end(result, reply_to_of(delivery)):
-                return False
+            if result is not None:
+                await self._end(result, reply_to_of(delivery))
             held.ended = True
             if result is not None and self._history is not None:
                 task = decode(delivery.body, TaskMessage, delivery.content_type)
                 self._history.add(task, letter.origin, result.state, result.finished, error=result.error)
         if not held.stored:
-            if not await self._store_letter(letter):
-                return False
+            await self._store_letter(letter)
             held.stored = True
             if given_up_by_broker:  # an executor has emitted this event itself
-                self._emit_given_up(letter)
-        if self._dlq.policy(letter.reason).replays(letter) and not await self._replay(held, letter):
-            return False
+                self.ctx.emit(dead_lettered(letter, self._worker))
+        if self._dlq.policy(letter.reason).replays(letter):
+            await self._replay(held, letter)
         await delivery.ack()
-        return True
 
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()
@@ -158,25 +157,21 @@ class DLQReaper(ConsumerActor):
             letter.last = now
         return letter
 
-    async def _store_bytes(self, held: _Held, error: Exception) -> bool:
+    async def _store_bytes(self, held: _Held, error: Exception) -> None:
         if not held.stored:
             letter = unhandled(held.delivery, error, self._now(), self._worker)
-            if not await self._store_letter(letter):
-                return False
-            self._emit_given_up(letter)
+            await self._store_letter(letter)
+            self.ctx.emit(dead_lettered(letter, self._worker))
         await held.delivery.ack()
-        return True
 
-    async def _store_letter(self, letter: DeadLetter) -> bool:
-        if not await self._publish(DLQ_STREAM, letter):
-            return False
+    async def _store_letter(self, letter: DeadLetter) -> None:
+        await self._publish(DLQ_STREAM, letter)
         self.ctx.emit(
             DeadLetterStored(at=self._now(), worker=self._worker, dead_letter_id=letter.id, reason=letter.reason)
         )
-        return True
 
-    async def _end(self, result: TaskResult, reply_to: str | None) -> bool:
-        """Record the result, or publish it to `results.pending`. Return false if neither was possible.
+    async def _end(self, result: TaskResult, reply_to: str | None) -> None:
+        """Record the result, or publish it to `results.pending`. Raises `BusError` if both fail.
 
         In the second case it is not announced, because the store may already have another result.
         """
@@ -184,38 +179,22 @@ class DLQReaper(ConsumerActor):
         if recorded is None:
             reply_to = reply_to if fits_property(reply_to or "") else None
             message = Message(encode(result), type=UNTOLD, reply_to=reply_to)
-            return await self._accepted(self.bus.publish, RESULTS, RESULTS_PENDING, message, timeout=self._publish_s)
-        if recorded == "recorded":
+            await self._open_bus().publish(RESULTS, RESULTS_PENDING, message, timeout=self._publish_s)
+        elif recorded == "recorded":
             announce(self.bus, result, reply_to)
-        return True
-
-    def _emit_given_up(self, letter: DeadLetter) -> None:
-        self.ctx.emit(
-            TaskDeadLettered(
-                at=letter.last,
-                worker=self._worker,
-                reason=letter.reason,
-                task_id=letter.task_id or "",
-                name=letter.name or "",
-                origin=letter.origin or "",
-                traceparent=letter.traceparent,
-                error=brief(letter.error),
-            )
-        )
 
     # -- replay by policy
 
-    async def _replay(self, held: _Held, letter: DeadLetter) -> bool:
-        """Publish the task once more. Return false if the broker refused. A letter that cannot be replayed stays in the
-        stream, and counts as done."""
+    async def _replay(self, held: _Held, letter: DeadLetter) -> None:
+        """Republish the task, or leave it in the stream if it cannot be replayed. Raises `BusError`."""
         if held.fate is None:
             replay = self._replay_of(letter)
             if replay is None:
-                return True
+                return
             # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
             known = await self._breaker.try_call(self._store.letters.get, letter.id)
             if known is not None and known.generation > letter.generation:
-                return True
+                return
             at, by = self._now(), self._worker
             record = await self._breaker.try_call(self._store.result, letter.task_id) if letter.task_id else None
             if known is not None and known.generation == letter.generation and known.state == "replayed":
@@ -224,16 +203,14 @@ class DLQReaper(ConsumerActor):
             elif record is not None and record.generation > letter.generation:
                 pass  # a reaper crashed after its publish, and the replay has ended: only the mark is missing
             elif record is not None and record.generation == letter.generation and record.state == "succeeded":
-                return True  # its executor crashed between letter and record, and another one ran the task
+                return  # its executor crashed between letter and record, and another one ran the task
             else:
-                again = (replay.exchange, replay.key, replay.message)
-                if not await self._accepted(self.bus.publish, *again, timeout=self._publish_s):
-                    return False
+                await self._open_bus().publish(replay.exchange, replay.key, replay.message, timeout=self._publish_s)
                 self._emit_replayed(letter, at)
             held.fate = DeadLetterUpdate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
         await self._breaker.try_call(self._store.letters.mark, held.fate)
-        return await self._accepted(publish_update, self.bus, held.fate, timeout=self._publish_s)
+        await publish_update(self._open_bus(), held.fate, timeout=self._publish_s)
 
     def _replay_of(self, letter: DeadLetter) -> Replay | None:
         now = self._now()
@@ -265,25 +242,27 @@ class DLQReaper(ConsumerActor):
         if len(self._results) == 1:  # with more in hand the step below is due already
             self.put(self._record_results)
 
-    async def _record_results(self) -> bool:
-        """Record all results in hand together. Return false if some could not be recorded."""
-        taken, left = list(self._results), list[Delivery]()
+    async def _record_results(self) -> None:
+        """Record all pending results concurrently, and schedule another pass if any remain."""
+        batch, remaining = list(self._results), list[Delivery]()
 
         async def record(delivery: Delivery) -> None:
-            if not await self._record_pending(delivery):
-                left.append(delivery)
+            with suppress(BusError):
+                if await self._record_pending(delivery):
+                    return
+            remaining.append(delivery)
 
         async with anyio.create_task_group() as tasks:
-            for delivery in taken:
+            for delivery in batch:
                 tasks.start_soon(record, delivery)
-        self._results[: len(taken)] = left
-        if len(left) == len(taken):
-            return False
-        if self._results:  # New results, and those that the breaker rejected during its trial call.
+        self._results[: len(batch)] = remaining
+        if len(remaining) == len(batch):
+            self.ctx.send_after(self._timings.retry_s, self._record_results)
+        elif self._results:  # New results, and those that the breaker rejected during its trial call.
             self.put(self._record_results)
-        return True
 
     async def _record_pending(self, delivery: Delivery) -> bool:
+        """Record and acknowledge a result. Return false if the store is unavailable."""
         try:
             result = decode(delivery.body, TaskResult, delivery.content_type)
             recorded = await self._record(result)
@@ -294,11 +273,9 @@ class DLQReaper(ConsumerActor):
             elif delivery.type == UNTOLD:
                 announce(self.bus, result, delivery.reply_to)
         except WireError:
-            if not await self._publish(DLX, unreadable(delivery, TaskResult, self._now(), self._worker)):
-                return False
+            await self._publish(DLX, unreadable(delivery, TaskResult, self._now(), self._worker))
         except Exception as error:
-            if not await self._publish(DLX, unhandled(delivery, error, self._now(), self._worker)):
-                return False
+            await self._publish(DLX, unhandled(delivery, error, self._now(), self._worker))
         await delivery.ack()
         return True
 
@@ -320,18 +297,13 @@ class DLQReaper(ConsumerActor):
     async def _record(self, result: TaskResult) -> Recorded | None:
         return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
-    async def _publish(self, exchange: str, letter: DeadLetter) -> bool:
-        return await self._accepted(publish_dead_letter, self.bus, exchange, letter, timeout=self._publish_s)
+    async def _publish(self, exchange: str, letter: DeadLetter) -> None:
+        await publish_dead_letter(self._open_bus(), exchange, letter, timeout=self._publish_s)
 
-    async def _accepted(self, publish: Callable[P, Awaitable[None]], *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Publish something. Return false if the broker did not take it."""
-        if not self.bus.is_open:
-            return False  # a publish would wait for the link, which waits for this actor to end
-        try:
-            await publish(*args, **kwargs)
-        except BusError:
-            return False
-        return True
+    def _open_bus(self) -> Bus:
+        if not self.bus.is_open:  # A publish would wait for the link, which waits for this actor to stop.
+            raise BusUnavailable("the connection is lost")
+        return self.bus
 
 
 class HistoryKeeper(Actor[None]):

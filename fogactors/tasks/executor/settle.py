@@ -449,19 +449,7 @@ class Settler:
     async def _dead_letter(self, letter: DeadLetter) -> None:
         letter.worker = self._worker
         await publish_dead_letter(self._bus, DLX, letter, timeout=self._publish_timeout_s)
-        self._emit(
-            TaskDeadLettered(
-                at=letter.last,
-                worker=self._worker,
-                reason=letter.reason,
-                task_id=letter.task_id or "",
-                name=letter.name or "",
-                origin=letter.origin or "",
-                traceparent=letter.traceparent,
-                error=brief(letter.error),
-                traceback=letter.error and letter.error.traceback,
-            )
-        )
+        self._emit(dead_lettered(letter, self._worker))
 
     async def _put_back(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
         # The broker and the store count anew after a publish. Without the known crashes in the message, a task that
@@ -521,6 +509,21 @@ def event_fields(held: HeldTask, worker: str, at: datetime) -> dict[str, Any]:
         "attempt": held.task.attempt,
         "traceparent": held.task.traceparent,
     }
+
+
+def dead_lettered(letter: DeadLetter, worker: str) -> TaskDeadLettered:
+    """Return the log event for a new dead letter."""
+    return TaskDeadLettered(
+        at=letter.last,
+        worker=worker,
+        reason=letter.reason,
+        task_id=letter.task_id or "",
+        name=letter.name or "",
+        origin=letter.origin or "",
+        traceparent=letter.traceparent,
+        error=brief(letter.error),
+        traceback=letter.error and letter.error.traceback,
+    )
 
 
 def _attempts(held: HeldTask) -> int:

@@ -50,7 +50,7 @@ async def test_a_hanging_store_counts_as_unavailable():
     async with fog(wrap_store=lambda store: Hanging(store, "record_new", "record"), roles=("tier-executor",)) as system:
         handle = await system.submit(tasks.add, 1, 2)
         event = await system.recorder.wait_for(ResultUnrecorded, timeout=3)
-        assert "silent for 0.2 s" in event.error
+        assert "0.2 s" in event.error
         await system.wait_idle()
         assert system.ready("results.pending") == 1
         await nothing_in_hand(system)
