@@ -192,4 +192,6 @@ def check_plain(handler: Callable[..., Any]) -> None:
     """Check that a handler is a plain function. Raises `ConfigError`."""
     function = Function(handler)
     if function.is_async:
-        raise function.refused("it is async; handlers here are plain functions: use the classes of `fogactors` for it")
+        raise function.definition_error(
+            "it is async; handlers here are plain functions: use the classes of `fogactors` for it"
+        )

@@ -140,8 +140,8 @@ class ConcurrentConsumer(ConsumerActor):
                 await consumer.cancel()
             for scope in self._waiting:
                 scope.cancel()
-            await self.hand_back()
+            await self.requeue()
             await self._jobs.wait_idle(self._drain_s)
 
-    async def hand_back(self) -> None:
+    async def requeue(self) -> None:
         """Override to return messages to the broker that no job has begun with."""

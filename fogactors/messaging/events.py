@@ -46,9 +46,9 @@ T = TypeVar("T")
 EVENT_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=65_536.0, jitter=False)
 """A handler is called again after 1, 4 and 16 s; then its event is a dead letter."""
 HANDLER_S: Final = 60.0
-PATIENCE_S: Final = 1500.0
+MAX_HOLD_S: Final = 1500.0
 """How long a process may hold an event, its wait for others included. The broker allows 1,800 s."""
-AHEAD: Final = 9
+EXTRA_PREFETCH: Final = 9
 """Events that are fetched beyond those that are handled, so that the next one is there when one is done."""
 FORGET_S: Final = 20.0
 """How long to wait for retries to return before their queue is deleted."""
@@ -101,7 +101,7 @@ class EventBusOptions:
         max_body: bytes that an event may have.
         max_length: events that may wait for a group, as `[events] max_length` says at the broker. `EventGroupFull` is
             emitted at that number.
-        look_s: seconds between two checks of it.
+        depth_poll_s: seconds between two checks of it.
         unknown_for_s: seconds that an event whose data does not match the handler waits for another process of the
             group before it is dead-lettered. The default is 3600, or 0 for a `memory://` URL.
     """
@@ -113,7 +113,7 @@ class EventBusOptions:
     connect_timeout_s: float = CONNECT_TIMEOUT_S
     max_body: int = MAX_BODY
     max_length: int = EVENTS_MAX_LENGTH
-    look_s: float = 5.0
+    depth_poll_s: float = 5.0
     unknown_for_s: float | None = None
 
 
@@ -266,12 +266,12 @@ class EventBus(Connected, EventBusOptions):
         check_pattern(pattern)
         if group is not None:
             check_group(group)
-        prefetch = concurrency + AHEAD if prefetch is None else prefetch
+        prefetch = concurrency + EXTRA_PREFETCH if prefetch is None else prefetch
         _check_load(concurrency, prefetch, timeout)
         name = queue or (group_queue(group, pattern) if group is not None else "")
         is_ours = queue is None and group is not None
         binding = Binding(self.exchange, pattern, name)
-        plan = SubscriptionSpec(
+        spec = SubscriptionSpec(
             queue=name,
             handler=EventHandler(handler, data_type, timeout, concurrency),
             retry=retry,
@@ -282,17 +282,17 @@ class EventBus(Connected, EventBusOptions):
             topology=Topology(queues=(Queue(name),), bindings=(binding,)) if is_ours else Topology(),
             bindings=((self.exchange, pattern),),
             max_length=0 if queue is not None else self.max_length,
-            look_s=self.look_s,
+            depth_poll_s=self.depth_poll_s,
             unknown_for_s=self.unknown_for_s or 0.0,
             drain_s=self.session.timings.event_drain_s,
             publish_timeout_s=self.publish_timeout_s,
         )
         id_ = name or f"{pattern} {next(self._numbers)}"
         try:
-            await self.session.start(child(id_, self.session.bus, plan), timeout=self.connect_timeout_s)
+            await self.session.start(child(id_, self.session.bus, spec), timeout=self.connect_timeout_s)
         except SpecError as error:
             raise SpecError(f"{self.source} reads {name} already; one event bus reads a queue once") from error
-        subscription = self._subscriptions[id_] = Subscription(self, id_, pattern, group, name, is_ours, plan.stats)
+        subscription = self._subscriptions[id_] = Subscription(self, id_, pattern, group, name, is_ours, spec.stats)
         return subscription
 
     async def unsubscribe(self, subscription: Subscription, *, forget: bool = False) -> None:
@@ -341,8 +341,8 @@ def _check_load(concurrency: int, prefetch: int, timeout: float) -> None:
     if not 1 <= concurrency <= prefetch <= 10_000:
         raise ConfigError(f"1 <= concurrency <= prefetch <= 10,000 must hold, not {concurrency} and {prefetch}")
     longest_s = timeout * math.ceil(prefetch / concurrency)
-    if not 0 < longest_s <= PATIENCE_S:
+    if not 0 < longest_s <= MAX_HOLD_S:
         raise ConfigError(
             f"the last of {prefetch} events may wait {longest_s:g} s with timeout {timeout:g} s and concurrency "
-            f"{concurrency}; the broker waits for {PATIENCE_S:g} s: take a smaller prefetch or timeout"
+            f"{concurrency}; the broker waits for {MAX_HOLD_S:g} s: take a smaller prefetch or timeout"
         )

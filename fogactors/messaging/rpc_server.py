@@ -57,11 +57,11 @@ BAD_REQUEST: Final = "BadRequest"
 """The type of `RemoteError` for a request that does not fit its handler."""
 MISMATCH: Final = "the request does not fit"
 """The message prefix that distinguishes a `BAD_REQUEST` error from a handler's exception with the same name."""
-BAD_ANSWER: Final = "BadAnswer"
+BAD_REPLY: Final = "BadAnswer"
 """The type of `RemoteError` for a request that was carried out, and whose answer cannot be sent."""
-TURN_S: Final = 0.25
+TICK_S: Final = 0.25
 """How often the event loop shows that it runs."""
-STILL_S: Final = 1.5 * TURN_S
+STALL_S: Final = 1.5 * TICK_S
 """After so long without a sign the event loop has stood still."""
 UNREAD_S: Final = 1.0
 """How long after a standstill requests may arrive that lay unread in the socket meanwhile."""
@@ -191,7 +191,7 @@ class RPCServer(Connected, RPCServerOptions):
         await session.start(
             ChildSpec(
                 id=self._id,
-                factory=lambda: _Serving(session, self, handler, self._threads, self._prefetch),
+                factory=lambda: _ServerActor(session, self, handler, self._threads, self._prefetch),
                 shutdown_s=self.drain_s + CLOSE_S,
                 mailbox=self._prefetch + 1,
             )
@@ -239,13 +239,13 @@ class RequestHandler:
         if by_name or len(function.parameters) > 1 or (first and first.kind is first.KEYWORD_ONLY):
             self._takes = Arguments(function)
         elif first is None or first.kind in (first.VAR_POSITIONAL, first.VAR_KEYWORD):
-            raise function.refused("it takes no request; give it one parameter, or one for each field")
+            raise function.definition_error("it takes no request; give it one parameter, or one for each field")
         else:
             self._takes = Decoder(function, lambda: function.typed("its request", function.hint(first.annotation)))
         with suppress(NameError):  # the answer is only encoded, so its type may be missing at run time
             function.typed("its answer", function.hint(function.returns))
         # Typed calls decode the reply by the return annotation. Other callers choose a type themselves.
-        self.answer = Decoder(
+        self.result_codec = Decoder(
             function, lambda: function.typed("its answer", function.hint(function.returns)) if by_name else Any
         )
 
@@ -272,7 +272,7 @@ class _Received(Struct, frozen=True):
     unread_s: float
 
 
-class _Serving(ConcurrentConsumer):
+class _ServerActor(ConcurrentConsumer):
     """Takes requests, carries them out, and answers."""
 
     def __init__(
@@ -285,11 +285,11 @@ class _Serving(ConcurrentConsumer):
         self._threads = threads
         self._prefetch = prefetch
         self._slots = anyio.Semaphore(server.concurrency, fast_acquire=True)
-        self._turned = 0.0
-        self._stood_still = (0.0, 0.0)
+        self._last_tick = 0.0
+        self._stall = (0.0, 0.0)
 
     async def on_start(self) -> None:
-        self._turned = self.ctx.now()
+        self._last_tick = self.ctx.now()
         service, exchange = self._server.service, self._server.exchange
         queue = service_queue(service)
         await check_exchanges(self.bus, exchange)
@@ -299,7 +299,7 @@ class _Serving(ConcurrentConsumer):
     async def on_message(self, message: _Received) -> None:
         self.start_job(self._serve, message)
 
-    async def hand_back(self) -> None:
+    async def requeue(self) -> None:
         for each in [*self.ctx.mailbox.items]:
             if isinstance(each, _Received):
                 await each.delivery.requeue()
@@ -311,16 +311,16 @@ class _Serving(ConcurrentConsumer):
     async def background(self) -> None:
         """Notice when the event loop, or the whole process, has stood still."""
         while True:
-            self._turned = self.ctx.now()
-            await anyio.sleep(TURN_S)
-            if (still_s := self.ctx.now() - self._turned) > STILL_S:
-                self._stood_still = (still_s, self.ctx.now() + UNREAD_S)
+            self._last_tick = self.ctx.now()
+            await anyio.sleep(TICK_S)
+            if (stall_s := self.ctx.now() - self._last_tick) > STALL_S:
+                self._stall = (stall_s, self.ctx.now() + UNREAD_S)
 
     def _unread_s(self, now: float) -> float:
-        if (still_s := now - self._turned) > STILL_S:
-            return still_s
-        still_s, until = self._stood_still
-        return still_s if now < until else 0.0
+        if (stall_s := now - self._last_tick) > STALL_S:
+            return stall_s
+        stall_s, until = self._stall
+        return stall_s if now < until else 0.0
 
     # -- one request
 
@@ -329,11 +329,11 @@ class _Serving(ConcurrentConsumer):
         if not await self._take_slot():
             return await delivery.requeue()
         try:
-            if not await self._carry_out(received):
+            if not await self._execute(received):
                 return await delivery.requeue()
         except Exception as error:  # a fault of ours: it ends this request, and not the server
             with suppress(Exception):
-                await self._refuse(delivery, error)
+                await self._reject(delivery, error)
         finally:
             self._slots.release()
         return await delivery.ack()
@@ -350,7 +350,7 @@ class _Serving(ConcurrentConsumer):
             return not waiting.cancelled_caught
         return True
 
-    async def _carry_out(self, received: _Received) -> bool:
+    async def _execute(self, received: _Received) -> bool:
         """Run a request and answer it; return false when it has not begun and the broker should deliver it again.
 
         The broker counts how long a request waits, and drops it after its time; from its arrival on our loop counts.
@@ -360,7 +360,7 @@ class _Serving(ConcurrentConsumer):
         try:
             request = decode(delivery.body, RpcRequest, delivery.content_type)
         except WireError as error:
-            await self._refuse(delivery, error)
+            await self._reject(delivery, error)
             return True
         if received.unread_s >= request.timeout_s and not delivery.redelivered:
             return False  # its time may be over: the broker knows, and delivers it again if not
@@ -384,13 +384,13 @@ class _Serving(ConcurrentConsumer):
                 return not self.is_stopping
         join(request.correlation_id or request.id, request.id)
         with handling(request, request.service) as record_error:
-            answer = await self.limited(deadline - self.ctx.now(), self._run(request, call, slot))
-            if not isinstance(answer, Raw):
-                record_error(answer or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
-        if answer is None:
+            result_codec = await self.limited(deadline - self.ctx.now(), self._run(request, call, slot))
+            if not isinstance(result_codec, Raw):
+                record_error(result_codec or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
+        if result_codec is None:
             self._dropped(request, "late")
         else:
-            await self._reply(request, answer, deadline - self.ctx.now())
+            await self._reply(request, result_codec, deadline - self.ctx.now())
         return True
 
     async def _run(self, request: RpcRequest, call: Callable[[], Any], slot: ThreadSlot | None) -> Raw | ErrorInfo:
@@ -408,13 +408,13 @@ class _Serving(ConcurrentConsumer):
             self._failed(request, brief(info), info.traceback)
             return info
         try:
-            return Raw(self._handler.answer.encode_result(value))
+            return Raw(self._handler.result_codec.encode_result(value))
         except BAD_VALUE as error:
             text = f"{self._handler.name} was carried out, but its answer cannot be sent: {reason(error)}"
             self._failed(request, text)
-            return ErrorInfo(type=BAD_ANSWER, message=text)
+            return ErrorInfo(type=BAD_REPLY, message=text)
 
-    async def _refuse(self, delivery: Delivery, error: Exception) -> None:
+    async def _reject(self, delivery: Delivery, error: Exception) -> None:
         """Answer a request that cannot be read; its properties may still name the caller's queue."""
         request = RpcRequest(
             id=delivery.correlation_id or "",
@@ -425,26 +425,26 @@ class _Serving(ConcurrentConsumer):
         )
         await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=error_info(error).message), MIN_REPLY_S)
 
-    async def _reply(self, request: RpcRequest, answer: Raw | ErrorInfo, left: float) -> None:
+    async def _reply(self, request: RpcRequest, result_codec: Raw | ErrorInfo, left: float) -> None:
         if not request.reply_to:
             return self._dropped(request, "malformed")
         try:
-            await self._send(request, answer, left)
+            await self._send(request, result_codec, left)
         except MessageTooLarge as error:
             self._failed(request, f"MessageTooLarge: {error}")
             text = f"{self._handler.name} was carried out, but its answer is too large"
             with suppress(BusError):
-                await self._send(request, ErrorInfo(type=BAD_ANSWER, message=text), left)
+                await self._send(request, ErrorInfo(type=BAD_REPLY, message=text), left)
         except BusError:
             self._dropped(request, "unsent")
         return None
 
-    async def _send(self, request: RpcRequest, answer: Raw | ErrorInfo, left: float) -> None:
-        is_error = isinstance(answer, ErrorInfo)
+    async def _send(self, request: RpcRequest, result_codec: Raw | ErrorInfo, left: float) -> None:
+        is_error = isinstance(result_codec, ErrorInfo)
         reply = RpcReply(
             id=request.id,
-            value=None if is_error else answer,
-            error=replace(answer, traceback=None) if is_error else None,  # the caller may be a stranger
+            value=None if is_error else result_codec,
+            error=replace(result_codec, traceback=None) if is_error else None,  # the caller may be a stranger
             server=self._session.name,
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,
@@ -455,12 +455,12 @@ class _Serving(ConcurrentConsumer):
         await self._session.publish(REPLIES, request.reply_to, message, mandatory=False, timeout=timeout)
 
     def _failed(self, request: RpcRequest, error: str, traceback: str | None = None) -> None:
-        self.ctx.emit(RequestFailed(**self._about(request), error=error, traceback=traceback))
+        self.ctx.emit(RequestFailed(**self._event_fields(request), error=error, traceback=traceback))
 
     def _dropped(self, request: RpcRequest, reason: Literal["expired", "late", "malformed", "unsent"]) -> None:
-        self.ctx.emit(RequestDropped(**self._about(request), reason=reason))
+        self.ctx.emit(RequestDropped(**self._event_fields(request), reason=reason))
 
-    def _about(self, request: RpcRequest) -> dict[str, Any]:
+    def _event_fields(self, request: RpcRequest) -> dict[str, Any]:
         return {
             "at": datetime.now(UTC),
             "path": self.ctx.path,

@@ -131,7 +131,7 @@ class Deduplicator:
         window_s: how long an event is remembered; with 0 it is not.
         store: the store.
         clock: returns seconds.
-        most: how many events are kept in memory.
+        max_ids: how many events are kept in memory.
     """
 
     def __init__(
@@ -141,13 +141,13 @@ class Deduplicator:
         store: Store | None = None,
         *,
         clock: Callable[[], float] = anyio.current_time,
-        most: int = MAX_SEEN,
+        max_ids: int = MAX_SEEN,
     ) -> None:
         self._name = name
         self._window_s = window_s
         self._store = store if window_s > 0 else None
         self._clock = clock
-        self._most = most
+        self._max_ids = max_ids
         self._me = secrets.token_hex(8)
         self._until: OrderedDict[str, float] = OrderedDict()
         self._holder: dict[str, str] = {}
@@ -192,7 +192,7 @@ class Deduplicator:
 
     def _forget(self) -> None:
         now = self._clock()
-        while self._until and (next(iter(self._until.values())) <= now or len(self._until) > self._most):
+        while self._until and (next(iter(self._until.values())) <= now or len(self._until) > self._max_ids):
             self._until.popitem(last=False)
 
 
@@ -235,132 +235,132 @@ class SubscriptionSpec:
     topology: Topology
     bindings: tuple[tuple[str, str], ...]
     max_length: int
-    look_s: float
+    depth_poll_s: float
     publish_timeout_s: float
     unknown_for_s: float
     drain_s: float
     stats: EventStats = field(default_factory=EventStats)
 
 
-class _Look:
+class _CheckDepth:
     """Check how many events wait."""
 
 
 class Subscriber(ConcurrentConsumer):
     """Reads the queue of a subscription for as long as the connection lives."""
 
-    def __init__(self, bus: Bus, plan: SubscriptionSpec) -> None:
-        super().__init__(bus, plan.drain_s)
-        self._plan = plan
-        self._queue = plan.queue
-        self._slots = anyio.Semaphore(plan.concurrency)
-        self._alone = anyio.Lock()
-        self._has_given_up = False
+    def __init__(self, bus: Bus, spec: SubscriptionSpec) -> None:
+        super().__init__(bus, spec.drain_s)
+        self._spec = spec
+        self._queue = spec.queue
+        self._slots = anyio.Semaphore(spec.concurrency)
+        self._isolation = anyio.Lock()
+        self._has_dead_lettered = False
         self._next_mismatch_report = -math.inf
         self._in_progress: dict[str, anyio.Event] = {}
 
     async def on_start(self) -> None:
-        plan = self._plan
-        if plan.queue:
-            await self.bus.declare(plan.topology)
+        spec = self._spec
+        if spec.queue:
+            await self.bus.declare(spec.topology)
         else:
             # With a limit, or a slow subscriber could fill the broker's memory.
             name = f"{LIVE_PREFIX}{secrets.token_hex(8)}"
-            self._queue = await self.bus.open_exclusive(name, plan.bindings, max_length=plan.max_length)
-        await self.consume(self._queue, self.put, plan.prefetch)
-        if plan.max_length:
-            self.ctx.send_every(plan.look_s, _Look())
+            self._queue = await self.bus.open_exclusive(name, spec.bindings, max_length=spec.max_length)
+        await self.consume(self._queue, self.put, spec.prefetch)
+        if spec.max_length:
+            self.ctx.send_every(spec.depth_poll_s, _CheckDepth())
 
-    async def on_message(self, message: Delivery | _Look) -> None:
-        if isinstance(message, _Look):
-            await self._look()
+    async def on_message(self, message: Delivery | _CheckDepth) -> None:
+        if isinstance(message, _CheckDepth):
+            await self._check_depth()
         else:
             self.start_job(self._work, message)
 
-    async def _look(self) -> None:
+    async def _check_depth(self) -> None:
         try:
             ready = (await self.bus.inspect(self._queue)).ready
         except BusError:
             return
-        if ready >= self._plan.max_length:
-            self._plan.stats.full = total = self._plan.stats.full + 1
+        if ready >= self._spec.max_length:
+            self._spec.stats.full = total = self._spec.stats.full + 1
             if total & (total - 1) == 0:
                 self.ctx.emit(EventGroupFull(at=_now(), queue=self._queue, ready=ready, total=total))
 
     # -- one event
 
     async def _work(self, delivery: Delivery) -> None:
-        begin_by = self._begin_by()
+        start_by = self._start_deadline()
         crashes = delivery.delivery_count or 0
         try:
             if crashes < SUSPECT:
                 async with self._slots:
-                    return await self._handle(delivery, begin_by)
-            async with self._alone:  # it may crash the process, and should not take others with it
-                for _ in range(self._plan.concurrency):
+                    return await self._handle(delivery, start_by)
+            async with self._isolation:  # it may crash the process, and should not take others with it
+                for _ in range(self._spec.concurrency):
                     await self._slots.acquire()
                 try:
-                    await self._handle(delivery, begin_by, crashes)
+                    await self._handle(delivery, start_by, crashes)
                 finally:
-                    for _ in range(self._plan.concurrency):
+                    for _ in range(self._spec.concurrency):
                         self._slots.release()
         except BusError:
             pass  # the connection is lost, and the broker delivers the event again
 
-    async def _handle(self, delivery: Delivery, begin_by: float, crashes: int = 0) -> None:
+    async def _handle(self, delivery: Delivery, start_by: float, crashes: int = 0) -> None:
         """Handle and settle an event. Raises `BusError` when it cannot be settled."""
         if self.is_stopping:
             return None
-        if not self._plan.queue:
+        if not self._spec.queue:
             await delivery.ack()  # no other process could have it, and while it waits here it must keep no slot
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
-            return await self._refuse(delivery, unreadable(delivery, EventMessage, _now(), self._plan.source))
+            return await self._reject(delivery, unreadable(delivery, EventMessage, _now(), self._spec.source))
         try:
-            await self._handle_once(delivery, wire, begin_by, crashes)
+            await self._handle_once(delivery, wire, start_by, crashes)
         except BusError:
             raise
         except Exception as error:  # a fault of ours: it ends this event, and not the subscription
-            await self._refuse(delivery, unhandled(delivery, error, _now(), self._plan.source))
+            await self._reject(delivery, unhandled(delivery, error, _now(), self._spec.source))
         return None
 
-    async def _handle_once(self, delivery: Delivery, wire: EventMessage, begin_by: float, crashes: int) -> None:
-        if crashes >= CRASH_LIMIT and not self._has_given_up:
+    async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float, crashes: int) -> None:
+        if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
             # Only the first: the others may just have been beside it, and are run alone.
-            self._has_given_up = True
+            self._has_dead_lettered = True
             error = ErrorInfo(type="WorkerLost", message=f"its process or connection was lost with it {crashes} times")
-            return await self._give_up(delivery, wire, "worker_lost", error)
+            return await self._fail_permanently(delivery, wire, "worker_lost", error)
         while (other := self._in_progress.get(wire.event_id)) is not None:
             await other.wait()  # a copy of this event; this one is a duplicate if that succeeds
         done = self._in_progress[wire.event_id] = anyio.Event()
         try:
-            if await self._plan.seen.handled(wire.event_id):
-                self._plan.stats.duplicates += 1
+            if await self._spec.seen.handled(wire.event_id):
+                self._spec.stats.duplicates += 1
                 return await self._ack(delivery)
-            return await self._try(delivery, wire, begin_by)
+            return await self._attempt(delivery, wire, start_by)
         finally:
-            self._plan.seen.leave(wire.event_id)
+            self._spec.seen.leave(wire.event_id)
             del self._in_progress[wire.event_id]
             done.set()
 
-    def _begin_by(self) -> float:
+    def _start_deadline(self) -> float:
         """Return when a run must begin at the latest, so that the broker does not take the event back during it."""
-        return anyio.current_time() + longest_s() - self._plan.handler.timeout
+        return anyio.current_time() + longest_s() - self._spec.handler.timeout
 
-    async def _try(self, delivery: Delivery, wire: EventMessage, begin_by: float) -> None:
-        handler = self._plan.handler
+    async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
+        handler = self._spec.handler
         try:
             event = handler.decode(wire)
         except WireError as error:
-            return await self._offer_to_others(delivery, wire, str(error))
+            return await self._republish_unknown(delivery, wire, str(error))
         slot: ThreadSlot | None = None
         if not handler.is_async:
             # A thread that exceeded its time may still have the slot. This wait is no part of the next run's time.
-            with self.waiting(begin_by - anyio.current_time()) as waiting:
+            with self.waiting(start_by - anyio.current_time()) as waiting:
                 slot = await handler.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
-                return None if self.is_stopping else await self._put_off(delivery, wire)
+                return None if self.is_stopping else await self._postpone(delivery, wire)
         with handling(wire, self._queue) as record_error:
             try:
                 join(event.correlation_id or event.event_id, event.event_id)
@@ -377,56 +377,56 @@ class Subscriber(ConcurrentConsumer):
                     return await self._failed(delivery, wire, failure)
                 finally:
                     del failure  # It forms a reference cycle with this frame.
-        self._plan.stats.handled += 1
-        await self._plan.seen.mark(wire.event_id)
+        self._spec.stats.handled += 1
+        await self._spec.seen.mark(wire.event_id)
         return await self._ack(delivery)
 
     async def _ack(self, delivery: Delivery) -> None:
-        if self._plan.queue:  # otherwise it was acked when it came
+        if self._spec.queue:  # otherwise it was acked when it came
             await delivery.ack()
 
     async def _failed(self, delivery: Delivery, wire: EventMessage, error: BaseException) -> None:
-        policy, asked_s = self._plan.retry, error.delay if isinstance(error, Retry) else None
+        policy, requested_s = self._spec.retry, error.delay if isinstance(error, Retry) else None
         rng = self.ctx.system.rng
-        wait_s = next_delay(policy, wire.attempt, rng, retryable=policy.retries(error), asked_s=asked_s)
+        wait_s = next_delay(policy, wire.attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
         if wait_s is None:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "failed"
-            return await self._give_up(delivery, wire, reason, error_info(error))
-        if self._plan.queue:
+            return await self._fail_permanently(delivery, wire, reason, error_info(error))
+        if self._spec.queue:
             wait_s = step_for(wait_s, RETRY_STEPS_S)
             await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
         else:
             self.tasks.start_soon(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
         return self._retried(wire, error, wait_s)
 
-    async def _offer_to_others(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
+    async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
         """Delay an event that another version of the handler may accept, without counting an attempt."""
-        timeout_s = self._plan.unknown_for_s
-        if not self._plan.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
+        timeout_s = self._spec.unknown_for_s
+        if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
-            return await self._give_up(delivery, wire, "bad_arguments", error_info(error))
+            return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
         if (now := self.ctx.now()) >= self._next_mismatch_report:
             self._next_mismatch_report = now + MISMATCH_REPORT_S
-            about = self._about(wire.event_id, wire.event_type, wire)
+            about = self._event_fields(wire.event_id, wire.event_type, wire)
             self.ctx.emit(EventUnknown(**about, mismatch=mismatch, timeout_s=timeout_s))
         step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
-    async def _put_off(self, delivery: Delivery, wire: EventMessage) -> None:
+    async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
         """Return an event to the group without an attempt: threads that exceeded their time keep all slots here, but
         another process may have one."""
-        error = TimeLimitExceeded(f"no thread was free for it: calls of {self._plan.handler.name} do not end")
-        if not self._plan.queue:
-            return await self._give_up(delivery, wire, "time_limit", error_info(error))
+        error = TimeLimitExceeded(f"no thread was free for it: calls of {self._spec.handler.name} do not end")
+        if not self._spec.queue:
+            return await self._fail_permanently(delivery, wire, "time_limit", error_info(error))
         await self._retry_later(delivery, wire, RETRY_STEPS_S[0], wire.attempt)
         return self._retried(wire, error, RETRY_STEPS_S[0])
 
     def _retried(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
-        self._plan.stats.retried += 1
+        self._spec.stats.retried += 1
         info = error_info(error)
         self.ctx.emit(
             EventRetried(
-                **self._about(wire.event_id, wire.event_type, wire),
+                **self._event_fields(wire.event_id, wire.event_type, wire),
                 attempt=wire.attempt,
                 error=brief(info),
                 delay_s=wait_s,
@@ -444,7 +444,7 @@ class Subscriber(ConcurrentConsumer):
         # The key is the queue, so that the event returns to this group only.
         publish = partial(self.bus.publish, retry_exchange(step), self._queue, message)
         await self._publish(publish)
-        stats = self._plan.stats
+        stats = self._spec.stats
         stats.retries_until = max(stats.retries_until, anyio.current_time() + step)
         await delivery.ack()
 
@@ -454,16 +454,16 @@ class Subscriber(ConcurrentConsumer):
             self.start_job(self._retry_now, delivery, wire)
 
     async def _retry_now(self, delivery: Delivery, wire: EventMessage) -> None:
-        begin_by = self._begin_by()
+        start_by = self._start_deadline()
         async with self._slots:
-            await self._try(delivery, wire, begin_by)
+            await self._attempt(delivery, wire, start_by)
 
-    async def _refuse(self, delivery: Delivery, letter: DeadLetter) -> None:
+    async def _reject(self, delivery: Delivery, letter: DeadLetter) -> None:
         """Give up an event that could not be read or handled at all."""
         letter.id = f"{letter.id}@{self._queue}"
-        await self._end(delivery, letter, delivery.message_id, "")
+        await self._dead_letter(delivery, letter, delivery.message_id, "")
 
-    async def _give_up(self, delivery: Delivery, wire: EventMessage, reason: Reason, error: ErrorInfo) -> None:
+    async def _fail_permanently(self, delivery: Delivery, wire: EventMessage, reason: Reason, error: ErrorInfo) -> None:
         letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # each group has a letter of its own
             reason=reason,
@@ -473,25 +473,25 @@ class Subscriber(ConcurrentConsumer):
             error=error,
             name=wire.event_type,
             attempts=wire.attempt,
-            worker=self._plan.source,
+            worker=self._spec.source,
             origin=self._queue,
             first=wire.timestamp,
             last=_now(),
             correlation_id=wire.correlation_id,
             traceparent=wire.traceparent,
         )
-        await self._end(delivery, letter, wire.event_id, wire.event_type)
+        await self._dead_letter(delivery, letter, wire.event_id, wire.event_type)
 
-    async def _end(self, delivery: Delivery, letter: DeadLetter, event_id: str, event_type: str) -> None:
-        kept = bool(self._plan.queue)
+    async def _dead_letter(self, delivery: Delivery, letter: DeadLetter, event_id: str, event_type: str) -> None:
+        kept = bool(self._spec.queue)
         if kept:
             await self._publish(partial(publish_dead_letter, self.bus, DLX, letter))
-            self._plan.stats.dead_lettered += 1
+            self._spec.stats.dead_lettered += 1
         else:
-            self._plan.stats.abandoned += 1
+            self._spec.stats.abandoned += 1
         self.ctx.emit(
             EventDeadLettered(
-                **self._about(event_id, event_type, letter),
+                **self._event_fields(event_id, event_type, letter),
                 reason=letter.reason,
                 error=brief(letter.error),
                 kept=kept,
@@ -501,9 +501,9 @@ class Subscriber(ConcurrentConsumer):
         await self._ack(delivery)
 
     async def _publish(self, publish: Callable[..., Awaitable[None]]) -> None:
-        await retry_publish(self.bus, partial(publish, timeout=self._plan.publish_timeout_s))
+        await retry_publish(self.bus, partial(publish, timeout=self._spec.publish_timeout_s))
 
-    def _about(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
+    def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {
             "at": _now(),
             "queue": self._queue,
@@ -518,11 +518,11 @@ def _now() -> datetime:
     return datetime.now(UTC)
 
 
-def child(id: str, bus: Bus, plan: SubscriptionSpec) -> ChildSpec:  # noqa: A002
+def child(id: str, bus: Bus, spec: SubscriptionSpec) -> ChildSpec:  # noqa: A002
     return ChildSpec(
         id=id,
-        factory=lambda: Subscriber(bus, plan),
+        factory=lambda: Subscriber(bus, spec),
         start_s=15.0,
-        shutdown_s=plan.drain_s + CLOSE_S,
-        mailbox=2 * plan.prefetch + 16,
+        shutdown_s=spec.drain_s + CLOSE_S,
+        mailbox=2 * spec.prefetch + 16,
     )

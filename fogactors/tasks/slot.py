@@ -56,7 +56,7 @@ class TaskSlot:
         self._waits = 0
         self.is_over = False
 
-    async def without(self, wait: Callable[[], Awaitable[T]]) -> T:
+    async def released_during(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Release the place while `wait` runs, and return its result. Several waits may run at the same time.
 
         An error of `wait`, such as a timeout, is raised at once, without a place: the task that it waited for may still
@@ -64,26 +64,26 @@ class TaskSlot:
         """
         is_here = asyncio.get_running_loop() is self._loop  # otherwise this is a thread that uses the blocking classes
         call: Callable[[Callable[[], object]], object] = _call if is_here else self._loop.call_soon_threadsafe
-        call(self._begin)
+        call(self._enter_wait)
         try:
             found = await wait()
         except BaseException:
-            call(self._end)
+            call(self._exit_wait)
             raise
-        await (self._regain() if is_here else LoopCall(self._loop, self._regain).wait())
+        await (self._reacquire() if is_here else LoopCall(self._loop, self._reacquire).wait())
         return found
 
-    def _begin(self) -> None:
+    def _enter_wait(self) -> None:
         self._waits += 1
         if self._waits == 1 and not self.is_over:
             self._leave(self._held)
 
-    def _end(self) -> anyio.Event | None:
+    def _exit_wait(self) -> anyio.Event | None:
         self._waits -= 1
         return None if self._waits or self.is_over else self._take(self._held)
 
-    async def _regain(self) -> None:
-        if (ready := self._end()) is not None:
+    async def _reacquire(self) -> None:
+        if (ready := self._exit_wait()) is not None:
             await ready.wait()
 
 
@@ -102,5 +102,5 @@ async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
             "a worker process cannot wait for a task, because both may need the same place; define the task that waits "
             "without process=True, and start the work of a script under `if __name__ == '__main__'`"
         )
-    place = current.get()
-    return await (wait() if place is None else place.without(wait))
+    slot = current.get()
+    return await (wait() if slot is None else slot.released_during(wait))

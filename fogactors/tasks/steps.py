@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 NAME_LIMIT: Final = 200
 """Characters of a step's name."""
-ASK_AGAIN_S: Final = 0.5
+RETRY_S: Final = 0.5
 
 current_store: Final[ContextVar[StepStore | None]] = ContextVar("fogactors steps", default=None)
 """Set once by an executor for all its tasks, so that tasks without steps pay nothing."""
@@ -59,10 +59,10 @@ class StepStore:
 
     async def get(self, task_id: str, name: str) -> str | None:
         self.users.add(task_id)
-        return await _patiently(name, self._wait_s, partial(self._store.steps.get, task_id, name))
+        return await _with_retry(name, self._wait_s, partial(self._store.steps.get, task_id, name))
 
     async def put(self, task_id: str, name: str, value: str) -> str:
-        return await _patiently(name, self._wait_s, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
+        return await _with_retry(name, self._wait_s, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
         """Keep the steps of a task that has succeeded only for `ttl_s`."""
@@ -75,7 +75,7 @@ class StepStore:
         return LoopCall(self._loop, method, *args).result(2 * self._wait_s)
 
 
-async def _patiently(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
+async def _with_retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
     why = "it is silent"
     with anyio.move_on_after(wait_s):
         while True:
@@ -83,7 +83,7 @@ async def _patiently(name: str, wait_s: float, call: Callable[[], Awaitable[T]])
                 return await call()
             except StoreUnavailable as error:
                 why = str(error)
-            await anyio.sleep(ASK_AGAIN_S)
+            await anyio.sleep(RETRY_S)
     raise StoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {why}")
 
 
@@ -110,7 +110,9 @@ class Step:
             (lambda: None) if inspect.isbuiltin(call.func) else call.func, f"step {name!r}", TaskDefinitionError
         )
         if task_id and is_worker_process():
-            raise function.refused("a worker process cannot reach the store; define the task without process=True")
+            raise function.definition_error(
+                "a worker process cannot reach the store; define the task without process=True"
+            )
         self._function = function
         self._encode_result, self._decode_result = _codec_for(function, call)
 
@@ -137,7 +139,7 @@ class Step:
         """Do the same in the thread of a task."""
         store = self._store
         if self._function.is_async or (store is not None and in_event_loop()):
-            raise self._function.refused("blocking_step is for plain functions; use `await ctx.step(...)`")
+            raise self._function.definition_error("blocking_step is for plain functions; use `await ctx.step(...)`")
         with self._named():
             value = store and store.from_thread(store.get, self._task_id, self._name)
             if value is None:
@@ -150,7 +152,9 @@ class Step:
     def _named(self) -> Generator[None]:
         """Take the step's name for this attempt. A step that fails frees it, so that the task may try it again."""
         if self._name in self._taken:
-            raise self._function.refused("this task has a step of that name already; in a loop, add the item to it")
+            raise self._function.definition_error(
+                "this task has a step of that name already; in a loop, add the item to it"
+            )
         self._taken.add(self._name)
         try:
             yield
@@ -184,7 +188,7 @@ def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], 
         return to_json, lambda stored: decode(method.__self__, stored, call)
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
     if _contains_handle(decoder.ready()):
-        raise function.refused(
+        raise function.definition_error(
             "a Handle is stored as its ID; annotate it as str, or pass the submit method: ctx.step(name, task.submit)"
         )
     return decoder.encode_result, decoder.decode

@@ -86,17 +86,17 @@ class DLQIndexer(Actor[Step]):
         self._waiting: deque[Delivery] = deque()
         self._position: int | None = None
         """The position of the index, as far as we know."""
-        self._unproven_since: float | None = None
+        self._unverified_since: float | None = None
         """When reading began at that position, until the stream has delivered a record there."""
         self._rewound = False
         """The stream was declared anew and is read from its start, so its offsets may lie before the position."""
-        self._away = False
+        self._unavailable = False
         self._skipped = 0
 
     async def run(self) -> None:
-        self.ctx.send_every(self._timings.index_poll_s, self._look)
+        self.ctx.send_every(self._timings.index_poll_s, self._check_position)
         self.ctx.send_every(self._timings.index_sweep_s, self._sweep)
-        self._tell(self._look)
+        self._post(self._check_position)
         await super().run()
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
@@ -110,22 +110,25 @@ class DLQIndexer(Actor[Step]):
             except StoreError as error:
                 self._emit_away(away=True, error=str(error))
 
-    def _tell(self, step: Step) -> None:
+    def _post(self, step: Step) -> None:
         with suppress(ActorError):  # by the mailbox, because a ref would reach the next incarnation
             self.ctx.mailbox.put_nowait(step)
 
     # -- reading
 
-    async def _look(self) -> None:
+    async def _check_position(self) -> None:
         """Compare our position with the index's. Raises `StoreError`, `BusError`."""
-        position = await self._ask(self._store.letters.position())
+        position = await self._call_store(self._store.letters.position())
         if self._consumer is None:
             await self._open(position)
         elif self._waiting:
             await self._work()
         elif self._is_behind(position):
-            await self._read_again(position)
-        elif self._unproven_since is not None and self.ctx.now() - self._unproven_since >= self._timings.index_verify_s:
+            await self._reread(position)
+        elif (
+            self._unverified_since is not None
+            and self.ctx.now() - self._unverified_since >= self._timings.index_verify_s
+        ):
             await self._open(self._position, rewind=True)
         elif position is not None:
             self._position = position
@@ -134,8 +137,8 @@ class DLQIndexer(Actor[Step]):
         """Apply the records in hand. They stay there if this raises `StoreError`. Raises `BusError`."""
         while self._waiting:
             batch = list(self._waiting)
-            if self._unproven_since is not None:
-                self._unproven_since = None
+            if self._unverified_since is not None:
+                self._unverified_since = None
                 if self._position is not None and _offset(batch[0]) < self._position:
                     return await self._open(self._position, rewind=True)
             known = -1 if self._rewound or self._position is None else self._position
@@ -151,14 +154,14 @@ class DLQIndexer(Actor[Step]):
         """Return whether the index has taken the records. Otherwise it is at another position."""
         records = [record for record in map(self._read, fresh) if record is not None]
         upto = _offset(fresh[-1])
-        position = await self._ask(self._store.letters.apply(self._position, records, upto))
+        position = await self._call_store(self._store.letters.apply(self._position, records, upto))
         if position == upto:
             if self._rewound and self._position is not None and _offset(fresh[0]) <= self._position:
-                self._emit_behind(None)
+                self._emit_reset(None)
             self._position, self._rewound = upto, False
             return True
         if self._is_behind(position):
-            await self._read_again(position)
+            await self._reread(position)
         else:  # another reaper has brought it further
             self._position = position
         return False
@@ -181,8 +184,8 @@ class DLQIndexer(Actor[Step]):
             )
             return None
 
-    async def _read_again(self, position: int | None) -> None:
-        self._emit_behind(position)
+    async def _reread(self, position: int | None) -> None:
+        self._emit_reset(position)
         await self._open(position)
 
     async def _open(self, position: int | None, *, rewind: bool = False) -> None:
@@ -197,7 +200,7 @@ class DLQIndexer(Actor[Step]):
         def take(delivery: Delivery) -> None:
             waiting.append(delivery)
             if len(waiting) == 1:
-                self._tell(self._work)
+                self._post(self._work)
 
         async def close_lost() -> None:
             if waiting is self._waiting:
@@ -205,12 +208,12 @@ class DLQIndexer(Actor[Step]):
 
         self._waiting, self._position, self._rewound = waiting, position, rewind
         from_start = rewind or position is None
-        self._unproven_since = None if from_start else self.ctx.now()
+        self._unverified_since = None if from_start else self.ctx.now()
         self._consumer = await self._bus.consume(
             DLQ_STREAM,
             take,
             prefetch=PREFETCH,
-            on_lost=lambda _: self._tell(close_lost),
+            on_lost=lambda _: self._post(close_lost),
             offset="first" if from_start else position,
         )
 
@@ -228,33 +231,33 @@ class DLQIndexer(Actor[Step]):
         Raises `StoreError`. Letters that it does not reach in time are left to the next sweep.
         """
         now, letters = self._now(), self._store.letters
-        await self._ask(letters.sweep(now - timedelta(seconds=self._dlq.retention_s)))
+        await self._call_store(letters.sweep(now - timedelta(seconds=self._dlq.retention_s)))
         if not any(policy.retention_s for policy in self._dlq.policies.values()):
             return
         with anyio.move_on_after(SWEEP_TIMEOUT_S), suppress(BusError):
-            fates = [
+            updates = [
                 DeadLetterUpdate(id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker)
                 async for batch in letters.scan()
                 for entry in batch
                 if self._dlq.policy(entry.reason).purges(entry, now)
             ]
-            for fate in fates:
-                await publish_update(self._bus, fate, timeout=self._publish_s)
+            for update in updates:
+                await publish_update(self._bus, update, timeout=self._publish_s)
 
     # -- the store and events
 
-    async def _ask(self, answer: Awaitable[T]) -> T:
+    async def _call_store(self, call: Awaitable[T]) -> T:
         """Wait for the index's answer. Raises `StoreError`."""
-        result = await within(self._timings.index_timeout_s, answer)
+        result = await within(self._timings.index_timeout_s, call)
         self._emit_away(away=False)
         return result
 
     def _emit_away(self, *, away: bool, error: str = "") -> None:
-        if away != self._away:
-            self._away = away
+        if away != self._unavailable:
+            self._unavailable = away
             self.ctx.emit(LetterIndexAway(at=self._now(), worker=self._worker, away=away, error=error))
 
-    def _emit_behind(self, position: int | None) -> None:
+    def _emit_reset(self, position: int | None) -> None:
         self.ctx.emit(DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, was=self._position))
 
 

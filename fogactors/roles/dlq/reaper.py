@@ -66,7 +66,7 @@ RESULTS_PREFETCH: Final = 100
 results of a busy minute would take several minutes."""
 LIMIT_EVERY_S: Final = 60.0
 """The limits of the history are set again and again: the store may have lost them, and old records expire."""
-UNTOLD: Final = "result.untold"
+UNANNOUNCED: Final = "result.untold"
 """The type of a result in `results.pending` that nobody was told of; an executor announces its own before it publishes
 them there. `reply_to` is the task's."""
 
@@ -80,9 +80,9 @@ class _Held:
 
     delivery: Delivery
     letter: DeadLetter | None = None
-    ended: bool = False
+    finished: bool = False
     stored: bool = False
-    fate: DeadLetterUpdate | None = None
+    update: DeadLetterUpdate | None = None
 
 
 class DLQReaper(ConsumerActor):
@@ -130,19 +130,19 @@ class DLQReaper(ConsumerActor):
         """Take the steps in the module's table. Raises `BusError` if a publish fails."""
         delivery = held.delivery
         letter = held.letter = held.letter or self._read(delivery)
-        given_up_by_broker = delivery.type != DEAD_LETTER_TYPE
-        if given_up_by_broker and not held.ended:
+        dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
+        if dead_lettered_by_broker and not held.finished:
             result = result_of(letter)
             if result is not None:
-                await self._end(result, reply_to_of(delivery))
-            held.ended = True
+                await self._finish(result, reply_to_of(delivery))
+            held.finished = True
             if result is not None and self._history is not None:
                 task = decode(delivery.body, TaskMessage, delivery.content_type)
                 self._history.add(task, letter.origin, result.state, result.finished, error=result.error)
         if not held.stored:
-            await self._store_letter(letter)
+            await self._store_dead_letter(letter)
             held.stored = True
-            if given_up_by_broker:  # an executor has emitted this event itself
+            if dead_lettered_by_broker:  # an executor has emitted this event itself
                 self.ctx.emit(dead_lettered(letter, self._worker))
         if self._dlq.policy(letter.reason).replays(letter):
             await self._replay(held, letter)
@@ -160,17 +160,17 @@ class DLQReaper(ConsumerActor):
     async def _store_bytes(self, held: _Held, error: Exception) -> None:
         if not held.stored:
             letter = unhandled(held.delivery, error, self._now(), self._worker)
-            await self._store_letter(letter)
+            await self._store_dead_letter(letter)
             self.ctx.emit(dead_lettered(letter, self._worker))
         await held.delivery.ack()
 
-    async def _store_letter(self, letter: DeadLetter) -> None:
+    async def _store_dead_letter(self, letter: DeadLetter) -> None:
         await self._publish(DLQ_STREAM, letter)
         self.ctx.emit(
             DeadLetterStored(at=self._now(), worker=self._worker, dead_letter_id=letter.id, reason=letter.reason)
         )
 
-    async def _end(self, result: TaskResult, reply_to: str | None) -> None:
+    async def _finish(self, result: TaskResult, reply_to: str | None) -> None:
         """Record the result, or publish it to `results.pending`. Raises `BusError` if both fail.
 
         In the second case it is not announced, because the store may already have another result.
@@ -178,7 +178,7 @@ class DLQReaper(ConsumerActor):
         recorded = await self._record(result)
         if recorded is None:
             reply_to = reply_to if fits_property(reply_to or "") else None
-            message = Message(encode(result), type=UNTOLD, reply_to=reply_to)
+            message = Message(encode(result), type=UNANNOUNCED, reply_to=reply_to)
             await self._open_bus().publish(RESULTS, RESULTS_PENDING, message, timeout=self._publish_s)
         elif recorded == "recorded":
             announce(self.bus, result, reply_to)
@@ -187,7 +187,7 @@ class DLQReaper(ConsumerActor):
 
     async def _replay(self, held: _Held, letter: DeadLetter) -> None:
         """Republish the task, or leave it in the stream if it cannot be replayed. Raises `BusError`."""
-        if held.fate is None:
+        if held.update is None:
             replay = self._replay_of(letter)
             if replay is None:
                 return
@@ -207,10 +207,10 @@ class DLQReaper(ConsumerActor):
             else:
                 await self._open_bus().publish(replay.exchange, replay.key, replay.message, timeout=self._publish_s)
                 self._emit_replayed(letter, at)
-            held.fate = DeadLetterUpdate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
+            held.update = DeadLetterUpdate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
-        await self._breaker.try_call(self._store.letters.mark, held.fate)
-        await publish_update(self._open_bus(), held.fate, timeout=self._publish_s)
+        await self._breaker.try_call(self._store.letters.mark, held.update)
+        await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
     def _replay_of(self, letter: DeadLetter) -> Replay | None:
         now = self._now()
@@ -270,7 +270,7 @@ class DLQReaper(ConsumerActor):
                 return False
             if recorded == "duplicate":
                 self._emit_duplicate(result)
-            elif delivery.type == UNTOLD:
+            elif delivery.type == UNANNOUNCED:
                 announce(self.bus, result, delivery.reply_to)
         except WireError:
             await self._publish(DLX, unreadable(delivery, TaskResult, self._now(), self._worker))

@@ -68,13 +68,13 @@ class Crashed(Struct, frozen=True):
 class NotRun(Struct, frozen=True):
     """The task did not run to its end, for a reason outside of it. No attempt is counted."""
 
-    why: str
+    reason: str
 
 
 class Mismatch(Struct, frozen=True):
     """The task does not match this worker's code, but may match another worker's. No attempt is counted."""
 
-    why: str
+    reason: str
 
 
 class Cancelled(Struct, frozen=True):
@@ -194,8 +194,8 @@ class Attempt:
         return Succeeded(_NULL, f"it has {size} bytes, more than {self._inline_bytes}; store it and return where")
 
     def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> Outcome:
-        asked_s = error.delay if isinstance(error, Retry) else None
-        return self._failed(task, policy, error_info(error), policy.retries(error), asked_s)
+        requested_s = error.delay if isinstance(error, Retry) else None
+        return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
 
     def _failed(
         self,
@@ -203,12 +203,12 @@ class Attempt:
         policy: RetryPolicy,
         error: ErrorInfo,
         retryable: bool,
-        asked_s: float | None,
+        requested_s: float | None,
         reason: Reason = "failed",
     ) -> Outcome:
         # The submitter sets the number of attempts; the definition sets the delays and the errors to retry.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
-        delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, asked_s=asked_s)
+        delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, requested_s=requested_s)
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
     async def _in_loop(
@@ -224,11 +224,11 @@ class Attempt:
             release_locals(error)
             if isinstance(error, Exception):
                 raise
-            if isinstance(error, asyncio.CancelledError) and self._limits.is_over(job):
+            if isinstance(error, asyncio.CancelledError) and self._limits.is_expired(job):
                 raise TimeLimitExceeded(f"it ran longer than its time limit of {limit_s:g} s") from None
             raise _Raised(error) from error  # sys.exit() in a task must end the task, not the executor
         finally:
-            self._limits.end(job)
+            self._limits.remove(job)
 
     async def _in_thread(
         self,
@@ -239,13 +239,13 @@ class Attempt:
         limit_s: float,
         on_abandoned: Callable[[], Callable[[], None]],
     ) -> Any:
-        thread, began = ThreadCall(fn, args, kwargs), anyio.current_time()
+        thread, started_at = ThreadCall(fn, args, kwargs), anyio.current_time()
         try:
             self._limits.start(job, limit_s)
             await self._threads.run(thread)
         except asyncio.CancelledError:
             still_running = thread.abandon(on_abandoned)
-            if not self._limits.is_over(job):
+            if not self._limits.is_expired(job):
                 raise
             text = f"it ran longer than its time limit of {limit_s:g} s"
             if still_running:
@@ -254,7 +254,7 @@ class Attempt:
                 )
             raise TimeLimitExceeded(text) from None
         finally:
-            self._limits.end(job)
+            self._limits.remove(job)
         try:
             returned = thread.result()
         except Exception:
@@ -262,7 +262,7 @@ class Attempt:
         except BaseException as error:  # sys.exit() in a task must end the task, not the executor
             raise _Raised(error) from error
         if inspect.iscoroutine(returned):  # a lambda or a plain decorator around an async function
-            return await self._in_loop(job, lambda: returned, (), {}, limit_s - (anyio.current_time() - began))
+            return await self._in_loop(job, lambda: returned, (), {}, limit_s - (anyio.current_time() - started_at))
         return returned
 
     async def _in_process(
@@ -279,8 +279,8 @@ class Attempt:
         match outcome:
             case Done(value, note):
                 return self._bounded(Succeeded(Raw(value), note))
-            case Mismatched(why):
-                return Mismatch(why)
+            case Mismatched(reason):
+                return Mismatch(reason)
             case Skipped():
                 return Succeeded(_NULL)
             case Failed():

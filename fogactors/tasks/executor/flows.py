@@ -34,7 +34,7 @@ class FlowSteps:
         self._flows = advancer.store.flows
         self._store = store
         self._jobs = jobs
-        self._has_ended: dict[str, asyncio.Future[bool]] = {}
+        self._finished_cache: dict[str, asyncio.Future[bool]] = {}
         self._advancing: dict[str, bool] = {}
         """The flows that a job advances now, and whether another step has ended meanwhile."""
 
@@ -45,7 +45,7 @@ class FlowSteps:
         if (flow_id := flow_of(task)) is None:
             return task
         # The replay of a dead letter runs, although its failure has ended the flow.
-        if not task.generation and await self._is_over(flow_id):
+        if not task.generation and await self._is_finished(flow_id):
             return Cancelled()
         if task.after is None or task.parameter is None:
             return task
@@ -53,7 +53,7 @@ class FlowSteps:
         try:
             args = from_json(task.args, dict[str, Raw])
             if parameter is not None and (item := paged_type(parameter.type)) is not None:
-                current_results.set(partial(self._read_patiently, flow_id, task.after, item))
+                current_results.set(partial(self._read_with_retry, flow_id, task.after, item))
                 value = b"{}"
             elif task.parameter in args:  # it is a replay, or has waited here for a permit
                 return task
@@ -69,7 +69,7 @@ class FlowSteps:
 
     def forget(self, flow_id: str) -> None:
         """Ask the store again before the next step of a flow."""
-        self._has_ended.pop(flow_id, None)
+        self._finished_cache.pop(flow_id, None)
 
     def on_settled(self, task: TaskMessage) -> None:
         """Advance the flow of a step. While the store is unavailable, that is left to the reaper."""
@@ -85,21 +85,21 @@ class FlowSteps:
             await asyncio.sleep(COLLECT_S * in_flight / WINDOW)
         del self._advancing[flow_id]
 
-    async def _is_over(self, flow_id: str) -> bool:
+    async def _is_finished(self, flow_id: str) -> bool:
         """Return whether a flow has ended or expired; false if the store does not answer."""
-        if (answer := self._has_ended.get(flow_id)) is not None:
-            return await asyncio.shield(answer)
+        if (reply := self._finished_cache.get(flow_id)) is not None:
+            return await asyncio.shield(reply)
 
         async def ask() -> bool:
             state = await self._flows.state(flow_id)
             return state is None or state.end is not None
 
-        answer = self._has_ended[flow_id] = self._jobs.loop.create_future()
-        answer.set_result(bool(await self._store.read(ask)))
+        reply = self._finished_cache[flow_id] = self._jobs.loop.create_future()
+        reply.set_result(bool(await self._store.read(ask)))
         self._jobs.loop.call_later(self._advancer.timings.flow_cache_s, self.forget, flow_id)
-        return answer.result()
+        return reply.result()
 
-    async def _read_patiently(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
+    async def _read_with_retry(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
         """Yield the results of a gather to a running task, whose time limit ends the wait for the store."""
 
         async def read(node: int, start: int) -> ResultPage | None:

@@ -28,7 +28,7 @@ from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, WorkerLost
 from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
 from fogactors.store.types import UNCOUNTED, AttemptStart, Recorded
-from fogactors.tasks.deadletter import DIED, of_task, publish_dead_letter, result_of, unhandled
+from fogactors.tasks.deadletter import DIED, from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
     TaskDeadLettered,
@@ -83,14 +83,14 @@ class HeldTask(Struct, eq=False):
         limit_s: its time limit, in seconds.
         started: when this attempt started; `None` while it waits.
         job: the asyncio task that runs its function; `None` before and after that.
-        ended: when it ended.
+        finished: when it ended.
         is_abandoned: whether its thread runs on after its time limit, and keeps its share.
         stopped: the outcome if the executor ends the attempt.
         mismatch: why its arguments do not match this worker's signature; empty if they do.
         looked_up: whether the store was asked about it, which registers the start of its attempt there.
         is_suspended: whether it runs, but has released its share to wait for another task.
         result: the result of its success, once it was offered to the store.
-        is_noted: whether the history says that it runs.
+        is_in_history: whether the history says that it runs.
         is_settled: whether it was settled together with others.
         starts: the number that `Store.begin` returned; `None` for a fresh delivery, or if the store did not answer.
     """
@@ -104,7 +104,7 @@ class HeldTask(Struct, eq=False):
     since: float
     limit_s: float
     started: datetime | None = None
-    ended: datetime | None = None
+    finished: datetime | None = None
     is_abandoned: bool = False
     job: Job | None = None
     stopped: Cancelled | Crashed | FailedPermanently | NotRun | Mismatch | None = None
@@ -112,7 +112,7 @@ class HeldTask(Struct, eq=False):
     looked_up: bool = False
     is_suspended: bool = False
     result: TaskResult | None = None
-    is_noted: bool = False
+    is_in_history: bool = False
     is_settled: bool = False
     starts: int | None = None
     woken: float | None = None
@@ -185,7 +185,7 @@ class Settler:
         self._retry_routing_key = retry_routing_key
         self._feed = feed
         self._history = history
-        self._begun: dict[HeldTask, AttemptStart] = {}
+        self._started: dict[HeldTask, AttemptStart] = {}
         """The starts in the store of the tasks that this executor holds."""
 
     async def retry_until_published(self, delivery: Delivery, step: Callable[[], Awaitable[T]]) -> T | None:
@@ -204,8 +204,8 @@ class Settler:
                 raise
             except Exception as error:
                 self._keep_start(delivery)
-                refuse = partial(self.refuse, delivery, unhandled(delivery, error, self._now()), None)
-            await retry_publish(self._bus, refuse, self._publish_timeout_s)
+                reject = partial(self.reject, delivery, unhandled(delivery, error, self._now()), None)
+            await retry_publish(self._bus, reject, self._publish_timeout_s)
         except BusError:
             # Without a connection, the requeue does nothing and the broker redelivers the task. With one, the start
             # stays in the store, so that a task that can never be settled does not run forever.
@@ -218,7 +218,7 @@ class Settler:
 
     def _keep_start(self, delivery: Delivery) -> None:
         """Leave the start of a delivery in the store, where it counts as a crash."""
-        self._begun = {held: its for held, its in self._begun.items() if held.delivery is not delivery}
+        self._started = {held: its for held, its in self._started.items() if held.delivery is not delivery}
 
     async def settle(
         self, held: HeldTask, outcome: Succeeded | Cancelled | RetryLater | FailedPermanently | Crashed | NotRun
@@ -230,13 +230,13 @@ class Settler:
             case Cancelled():
                 await self.cancelled(held)
             case RetryLater():
-                await self.try_again(held, outcome)
+                await self.retry_later(held, outcome)
             case FailedPermanently():
-                await self.gave_up(held, outcome)
+                await self.fail_permanently(held, outcome)
             case Crashed():
                 await self.crashed(held, outcome)
-            case NotRun(why):
-                await self.hand_back(held, why)
+            case NotRun(reason):
+                await self.requeue(held, reason)
 
     async def succeeded(self, held: HeldTask, outcome: Succeeded) -> None:
         """Store the result of a task. Raises `BusError`."""
@@ -245,20 +245,20 @@ class Settler:
         await self._record(held, held.result)
         await self._ack(held)
 
-    async def succeeded_all(self, ended: Sequence[tuple[HeldTask, Succeeded]]) -> None:
+    async def succeeded_all(self, finished: Sequence[tuple[HeldTask, Succeeded]]) -> None:
         """Store the results of several tasks in one request, and acknowledge them.
 
         Of those that are not settled then the store has a result already, or did not take this one: they are to be
         settled alone. None of them may have been looked up.
         """
         results: list[TaskResult] = []
-        for held, outcome in ended:
+        for held, outcome in finished:
             held.result = self._result(held, "succeeded", outcome)
             results.append(held.result)
         others = await self.store.record_new(results)
-        for at, (held, _) in enumerate(ended):
+        for at, (held, _) in enumerate(finished):
             if at not in others:
-                self._announce_end(held, results[at])
+                self._announce_result(held, results[at])
                 await held.delivery.ack()
                 held.is_settled = True
 
@@ -270,10 +270,10 @@ class Settler:
             if known is None or known.state != "cancelled":
                 return await self.duplicate(held)
         # The result was stored by the cancel itself, but nobody has published the end yet.
-        self._announce_end(held, result)
+        self._announce_result(held, result)
         return await self._ack(held)
 
-    async def try_again(self, held: HeldTask, outcome: RetryLater) -> None:
+    async def retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
         """Publish the next attempt of a task into a delay queue. Raises `BusError`."""
         due = self._now() + timedelta(seconds=outcome.delay_s)
         changes = {
@@ -288,12 +288,12 @@ class Settler:
         trace = retry_traceback(outcome.error, held.task.attempt)
         fields = self._event_fields(held)
         self._emit(TaskRetried(**fields, error=brief(outcome.error), delay_s=outcome.delay_s, traceback=trace))
-        self._note(held, "retrying", outcome.error)
+        self._add_history(held, "retrying", outcome.error)
         await self._ack(held)
 
-    async def gave_up(self, held: HeldTask, outcome: FailedPermanently) -> None:
+    async def fail_permanently(self, held: HeldTask, outcome: FailedPermanently) -> None:
         """Publish a dead letter of a task, and store its failure. Raises `BusError`."""
-        letter = of_task(
+        letter = from_task(
             held.task, held.delivery, outcome.reason, outcome.error, attempts=_attempts(held), at=self._now()
         )
         if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
@@ -306,7 +306,7 @@ class Settler:
             await self._record(held, result)
         await self._ack(held)
 
-    async def refuse(self, delivery: Delivery, letter: DeadLetter, task: TaskMessage | None) -> None:
+    async def reject(self, delivery: Delivery, letter: DeadLetter, task: TaskMessage | None) -> None:
         """Dead-letter a message that cannot be run. Raises `BusError`."""
         await self._dead_letter(letter)
         result = result_of(letter)
@@ -319,16 +319,16 @@ class Settler:
     async def crashed(self, held: HeldTask, outcome: Crashed) -> None:
         """Requeue a task whose worker process crashed."""
         self._emit(WorkerCrashed(**self._event_fields(held), error=outcome.error))
-        self._note(held, "crashed", ErrorInfo(type="WorkerCrashed", message=outcome.error))
-        self._begun.pop(held, None)  # the start stays in the store, where it counts as a crash
+        self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=outcome.error))
+        self._started.pop(held, None)  # the start stays in the store, where it counts as a crash
         await held.delivery.requeue()
 
-    async def hand_back(self, held: HeldTask, why: str) -> None:
+    async def requeue(self, held: HeldTask, reason: str) -> None:
         """Hand a task back to the broker, without counting an attempt. Raises `BusError`."""
-        await self._put_back(held, float(RETRY_STEPS_S[0]))
-        self._emit(TaskRequeued(**self._event_fields(held), why=why))
+        await self._requeue_copy(held, float(RETRY_STEPS_S[0]))
+        self._emit(TaskRequeued(**self._event_fields(held), reason=reason))
         if held.started is not None:
-            self._note(held, "handed_back", ErrorInfo(type="HandedBack", message=why))
+            self._add_history(held, "handed_back", ErrorInfo(type="HandedBack", message=reason))
         await self._ack(held)
 
     async def delay(self, held: HeldTask, rest_s: float) -> None:
@@ -336,20 +336,20 @@ class Settler:
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
         if held.task.not_before is None and self.store.clock.is_shared:  # a full queue then delays it no further
             due["not_before"] = self._now() + timedelta(seconds=rest_s)
-        await self._put_back(held, rest_s, **due)
+        await self._requeue_copy(held, rest_s, **due)
         await self._ack(held)
 
     async def postpone(self, held: HeldTask, wait_s: float) -> None:
         """Put a task that waits for a permit into a delay queue of at most `wait_s` seconds. Raises `BusError`."""
-        await self._put_back(held, wait_s, unknown_s=0)
+        await self._requeue_copy(held, wait_s, unknown_s=0)
         await self._ack(held)
 
-    async def offer_to_others(self, held: HeldTask, wait_s: float) -> None:
+    async def republish_unknown(self, held: HeldTask, wait_s: float) -> None:
         """Republish a task with an unknown name or signature, for an executor that knows it. Raises `BusError`."""
-        await self._put_back(held, wait_s, unknown_s=held.task.unknown_s + wait_s)
+        await self._requeue_copy(held, wait_s, unknown_s=held.task.unknown_s + wait_s)
         await self._ack(held)
 
-    async def settle_if_over(self, held: HeldTask) -> bool:
+    async def settle_if_finished(self, held: HeldTask) -> bool:
         """Settle a task that must not run again, and return whether that was so. Raises `BusError`.
 
         It must not run if it has a result, if another delivery of it has come as far or further, or if it has crashed
@@ -359,7 +359,7 @@ class Settler:
         if record is not None:
             await (self.cancelled if record.state == "cancelled" else self.duplicate)(held)
             return True
-        start = self._begun.setdefault(held, self.store.start_of(held.task))
+        start = self._started.setdefault(held, self.store.start_of(held.task))
         held.starts = await self.store.begin(start, held.limit_s)
         if held.starts != 0 and held.crashes > CRASHES_ALLOWED:
             # An executor that has only lost its connection may be about to release its start.
@@ -368,54 +368,54 @@ class Settler:
         if held.starts == 0:
             await self.duplicate(held)
         elif held.crashes > CRASHES_ALLOWED:
-            await self.gave_up(held, FailedPermanently("worker_lost", error_info(WorkerLost(DIED))))
+            await self.fail_permanently(held, FailedPermanently("worker_lost", error_info(WorkerLost(DIED))))
         else:
             return False
         return True
 
     def has_start(self, held: HeldTask) -> bool:
         """Return whether a crash of this process would count for a task that was looked up."""
-        return held in self._begun
+        return held in self._started
 
-    async def release_starts(self, helds: Iterable[HeldTask] | None = None) -> None:
+    async def release_starts(self, held_tasks: Iterable[HeldTask] | None = None) -> None:
         """Release the starts of unsettled tasks, by default of all, so that they do not count as crashes."""
         async with anyio.create_task_group() as group:
-            for held in list(self._begun if helds is None else helds):
-                if (start := self._begun.get(held)) is not None:
+            for held in list(self._started if held_tasks is None else held_tasks):
+                if (start := self._started.get(held)) is not None:
                     group.start_soon(self._release_start, held, start)
 
     async def _release_start(self, held: HeldTask, start: AttemptStart) -> None:
         await self.store.release_start(start)
-        self._begun.pop(held, None)  # only now, so that a cancelled release is tried again
+        self._started.pop(held, None)  # only now, so that a cancelled release is tried again
 
     async def duplicate(self, held: HeldTask) -> None:
         """Acknowledge a delivery of a task that has already ended."""
         self._emit(DuplicateResult(**self._event_fields(held)))
         await self._ack(held)
 
-    def note_running(self, helds: Iterable[HeldTask]) -> None:
+    def record_running(self, held_tasks: Iterable[HeldTask]) -> None:
         """Write to the history that these tasks run, once for each. Short tasks have only the record of their end."""
-        for held in helds:
-            if held.started is not None and held.ended is None and not held.is_noted:
-                held.is_noted = True
-                self._note(held, "running")
+        for held in held_tasks:
+            if held.started is not None and held.finished is None and not held.is_in_history:
+                held.is_in_history = True
+                self._add_history(held, "running")
 
     # -- the steps
 
-    def _note(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
+    def _add_history(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
         if self._history is not None:
-            at = held.ended or self._now()
+            at = held.finished or self._now()
             self._history.add(held.task, held.subscription.queue, state, at, held.started, error=error)
 
     async def _ack(self, held: HeldTask) -> None:
-        self._begun.pop(held, None)
+        self._started.pop(held, None)
         await held.delivery.ack()
 
     async def _record(self, held: HeldTask, result: TaskResult) -> None:
         if await self._write(result) == "duplicate":
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:
-            self._announce_end(held, result)
+            self._announce_result(held, result)
 
     async def _write(self, result: TaskResult) -> Recorded:
         recorded = await self.store.record(result)
@@ -424,7 +424,7 @@ class Settler:
             self.store.unrecorded += 1
         return recorded or "recorded"
 
-    def _announce_end(self, held: HeldTask, result: TaskResult) -> None:
+    def _announce_result(self, held: HeldTask, result: TaskResult) -> None:
         task = held.task
         self._emit(
             TaskFinished(
@@ -451,7 +451,7 @@ class Settler:
         await publish_dead_letter(self._bus, DLX, letter, timeout=self._publish_timeout_s)
         self._emit(dead_lettered(letter, self._worker))
 
-    async def _put_back(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
+    async def _requeue_copy(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
         # The broker and the store count anew after a publish. Without the known crashes in the message, a task that
         # crashes its workers could be handed back for ever.
         known = held.crashes if held.starts else held.task.crashes
@@ -488,7 +488,7 @@ class Settler:
             worker=self._worker,
             created=task.created,
             started=held.started,
-            finished=held.ended or self._now(),
+            finished=held.finished or self._now(),
             correlation_id=task.correlation_id,
             traceparent=task.traceparent,
         )

@@ -73,7 +73,7 @@ class Skipped(Struct, frozen=True, array_like=True, tag="skipped"):
 class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
     """The reply when the arguments do not match the child's code, which may be newer than its parent's."""
 
-    why: str
+    reason: str
 
 
 class Failed(Struct, frozen=True, array_like=True, tag="failed"):

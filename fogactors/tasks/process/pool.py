@@ -57,7 +57,7 @@ class _Child:
 
     def __init__(self, process: Process) -> None:
         self.process = process
-        self.family = ProcessTree(process.pid)
+        self.tree = ProcessTree(process.pid)
         self.loaded: set[str] = set()
         self.jobs = 0
         self.fresh_mb = 0.0
@@ -77,30 +77,30 @@ class _Child:
             # The pipe closes before the process has an exit code for the error message.
             with anyio.move_on_after(_GRACE_S, shield=True):
                 await self.process.wait()
-            raise ChildCrashed(f"the worker process {self.process.pid} {self._end()}") from error
+            raise ChildCrashed(f"the worker process {self.process.pid} {self._describe_exit()}") from error
 
     async def _header(self, watch: MemoryWatch | None) -> bytes:
         while watch is not None:
             # If the wait is cancelled, the bytes received so far stay in the stream's buffer.
             with anyio.move_on_after(watch.pause_s):
                 return await self._stdout.receive_exactly(HEADER.size)
-            await watch.look()
+            await watch.check()
         return await self._stdout.receive_exactly(HEADER.size)
 
     def measure(self) -> float:
         """Return the MiB that the process and its descendants use."""
-        self.family.search()
-        return self.family.resident_mb()
+        self.tree.search()
+        return self.tree.resident_mb()
 
-    def is_littered(self, memory_mb: float) -> bool:
+    def should_recycle(self, memory_mb: float) -> bool:
         """Return whether earlier tasks still use more than half of what a fresh process would leave to the next task.
 
         `memory_mb`: the limit of the next task.
         """
-        room_mb = memory_mb - self.fresh_mb
-        return 0 < room_mb < 2 * (self.family.resident_mb() - self.fresh_mb)
+        headroom_mb = memory_mb - self.fresh_mb
+        return 0 < headroom_mb < 2 * (self.tree.resident_mb() - self.fresh_mb)
 
-    def _end(self) -> str:
+    def _describe_exit(self) -> str:
         code = self.process.returncode
         if code is None:
             return "closed its pipe"
@@ -118,7 +118,7 @@ class _Child:
         with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
             os.killpg(self.process.pid, signal.SIGKILL)
 
-    async def end_input(self) -> None:
+    async def close_stdin(self) -> None:
         """Ask the process to end, and wait for a moment."""
         await self._stdin.aclose()
         with anyio.move_on_after(_GRACE_S):
@@ -231,9 +231,9 @@ class ProcessPool:
     async def _lease(self, memory_mb: float | None) -> _Child:
         while self._idle:
             child = self._idle.pop()
-            if self._closed or not child.family.is_alive():
+            if self._closed or not child.tree.is_alive():
                 await self._destroy(child)  # it was killed while it was idle, perhaps by the kernel for its memory
-            elif memory_mb is not None and child.is_littered(memory_mb):
+            elif memory_mb is not None and child.should_recycle(memory_mb):
                 await self._retire(child)
             else:
                 return child
@@ -279,9 +279,9 @@ class ProcessPool:
         if job.module not in child.loaded:
             before_mb = child.measure()
             with anyio.move_on_after(self._start_s) as loading:
-                answer = await child.ask(ImportModule(job.module), _watch(child, job, memory_mb))
-                if isinstance(answer, Failed):
-                    return answer
+                reply = await child.ask(ImportModule(job.module), _watch(child, job, memory_mb))
+                if isinstance(reply, Failed):
+                    return reply
                 child.loaded.add(job.module)
                 child.fresh_mb += child.measure() - before_mb
             if loading.cancelled_caught:
@@ -292,7 +292,7 @@ class ProcessPool:
 
     async def _retire(self, child: _Child) -> None:
         with CancelScope(shield=True):  # bounded by _GRACE_S and _REAP_S
-            await child.end_input()
+            await child.close_stdin()
             await self._destroy(child)
 
     async def _destroy(self, child: _Child) -> None:
@@ -308,7 +308,7 @@ class ProcessPool:
 
 
 def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
-    return None if memory_mb is None else MemoryWatch(child.family, job.name, memory_mb)
+    return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb)
 
 
 def _import_path() -> list[str]:

@@ -1,8 +1,10 @@
 """Dead letters get a result and their place in the stream, also if the reaper crashes or the store is unavailable."""
 
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import anyio
+import anyio.lowlevel
 import pytest
 
 from fogactors.bus import MemoryBus, Message
@@ -168,7 +170,7 @@ async def test_a_second_result_is_reported_as_a_duplicate():
 
 async def test_a_refused_letter_is_published_again_after_a_pause():
     async with reaper_alone() as system:
-        system.broker.faults.refuse("dlq.parked", 3)
+        system.broker.faults.reject("dlq.parked", 3)
         began = anyio.current_time()
         await lost_task(system)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
@@ -227,7 +229,7 @@ def on_the_ladder(system):
     return sum(depth.ready for name, depth in system.broker.depths().items() if name.startswith("retry."))
 
 
-async def given_up(system, **fields):
+async def abandoned(system, **fields):
     """Publish a letter as an executor does, and return it."""
     task = TaskMessage(id="a-1", name="t", created=NOW, origin="tasks.normal")
     known = {"task_id": "a-1", "reason": "failed", "origin": "tasks.normal", "first": NOW, "last": NOW}
@@ -256,7 +258,7 @@ async def test_a_policy_replays_as_often_as_it_says():
 
 async def test_a_letter_without_a_policy_is_only_stored():
     async with reaper_alone(skip_delays=False, **policy(expired=DlqPolicy(replay_after_s=60))) as system:
-        await given_up(system)
+        await abandoned(system)
         await system.dead_letters.wait_for(task_id="a-1")
         await all_done(system)
         assert (fates(system), on_the_ladder(system)) == ([], 0)
@@ -268,7 +270,7 @@ async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=5))) as system:
         if fields.get("origin", "") is None:
             fields = {"body": encode(TaskMessage(id="a-1", name="t", created=NOW)), **fields}
-        await given_up(system, **fields)
+        await abandoned(system, **fields)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         await all_done(system)
         assert (fates(system), on_the_ladder(system)) == ([], 0)
@@ -303,7 +305,7 @@ async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(m
     monkeypatch.setattr(DLQReaper, "_store_bytes", dies)
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         monkeypatch.setattr(owner, step, fails_once)
-        await given_up(system)
+        await abandoned(system)
         await system.recorder.wait_for(ActorExited, path=REAPER)
         await system.recorder.wait_for(ActorStarted, path=REAPER, incarnation=2)
         await eventually(lambda: system.ready("dlq") == 0, "reaped")
@@ -319,8 +321,8 @@ async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(m
 async def test_a_letter_that_is_delivered_twice_is_replayed_once():
     """An executor that crashes between its publish and its ack publishes the letter twice."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
-        await given_up(system)
-        await given_up(system)
+        await abandoned(system)
+        await abandoned(system)
         await eventually(lambda: system.ready("dlq") == 0, "reaped")
         await all_done(system)
         assert (len(set(fates(system))), on_the_ladder(system)) == (1, 1)
@@ -335,7 +337,7 @@ async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, genera
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         done = TaskResult(task_id="a-1", name="t", state=state, generation=generation, finished=NOW)
         await MemoryStore(system.store).record(done)
-        await given_up(system)
+        await abandoned(system)
         await system.dead_letters.wait_for(task_id="a-1")
         await all_done(system)
         assert (len(fates(system)), on_the_ladder(system)) == (marks, replays)
@@ -345,7 +347,7 @@ async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=3))) as system:
         done = TaskResult(task_id="a-1", name="t", state="succeeded", generation=0, finished=NOW)
         await MemoryStore(system.store).record(done)
-        await given_up(system, generation=1)
+        await abandoned(system, generation=1)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
         assert on_the_ladder(system) == 1
 
@@ -366,7 +368,7 @@ async def test_a_replay_does_not_need_the_store(how):
         timings=fast(store_timeout_s=0.05),
     ) as system:
         system.store.away = how == "away"
-        await given_up(system)
+        await abandoned(system)
         await system.recorder.wait_for(DeadLetterReplayed, task_id="a-1", reason="failed", delay_s=60)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
         await all_done_but_the_index(system)
@@ -380,8 +382,8 @@ async def all_done_but_the_index(system):
 
 async def test_a_refused_replay_is_repeated_without_a_second_letter():
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
-        system.broker.faults.refuse("retry.16", 2)
-        await given_up(system)
+        system.broker.faults.reject("retry.16", 2)
+        await abandoned(system)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
         await all_done(system)
         assert (system.ready("dlq.parked"), on_the_ladder(system)) == (2, 1)  # the letter and its fate
@@ -409,7 +411,7 @@ async def test_without_the_store_letters_are_stored_and_their_results_recorded_l
         system.store.away = how == "away"
         for n in range(count):
             await broker_gave_up(system, f"lost-{n}")
-        await given_up(system)
+        await abandoned(system)
         handle = await lost_task(system)
         await eventually(lambda: system.ready("dlq.parked") == count + 2, "all are parked")
         await eventually(lambda: hanging[0].asked >= 4, "it tries again and again")
@@ -435,7 +437,7 @@ async def test_a_silent_store_delays_the_reaper_once_and_not_for_each_letter():
 async def test_a_result_that_neither_store_nor_broker_takes_is_repeated():
     async with reaper_alone() as system:
         system.store.away = True
-        system.broker.faults.refuse(RESULTS_PENDING, 1)
+        system.broker.faults.reject(RESULTS_PENDING, 1)
         await broker_gave_up(system, "lost-1")
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert system.broker.depths()[RESULTS_PENDING].unsettled == 1
@@ -446,7 +448,7 @@ async def test_a_result_that_neither_store_nor_broker_takes_is_repeated():
 async def test_a_letter_that_the_stream_refuses_has_one_result():
     async with reaper_alone(timings=fast(retry_s=0.01)) as system:
         system.store.away = True
-        system.broker.faults.refuse("dlq.parked", 5)
+        system.broker.faults.reject("dlq.parked", 5)
         await broker_gave_up(system, "lost-1")
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         waiting = system.broker.depths()[RESULTS_PENDING]
@@ -494,12 +496,20 @@ async def test_a_silent_store_does_not_delay_replays():
 
 async def test_pending_results_are_recorded_together():
     """One by one, each would wait for a write to the store's disk."""
-    hanging = []
+    running = peak = 0
 
     def wrap(store):
-        hanging.append(Hanging(store, "record"))
-        hanging[0].hangs = False
-        return hanging[0]
+        async def record(*args, **kwargs):
+            nonlocal running, peak
+            running += 1
+            await anyio.lowlevel.checkpoint()
+            peak = max(peak, running)
+            running -= 1
+            return await store.record(*args, **kwargs)
+
+        proxy: Any = Hanging(store)
+        proxy.record = record
+        return proxy
 
     count = 2 * dlq_reaper.RESULTS_PREFETCH
     async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=0.5, retry_s=0.05)) as system:
@@ -509,12 +519,8 @@ async def test_pending_results_are_recorded_together():
             await system.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(result), type="result"))
         in_hand = system.broker.depths
         await eventually(lambda: in_hand()[RESULTS_PENDING].unsettled == dlq_reaper.RESULTS_PREFETCH, "in hand")
-        hanging[0].asked = 0
-        await eventually(lambda: hanging[0].asked >= 2, "it asks again")
-        hanging[0].hangs, system.store.away = True, False
-        before = hanging[0].asked
-        await eventually(lambda: hanging[0].asked == before + dlq_reaper.RESULTS_PREFETCH, "all at once")
-        hanging[0].hangs = False
+        peak, system.store.away = 0, False
         await all_done(system)
+        assert peak >= dlq_reaper.RESULTS_PREFETCH - 1  # One result is the circuit breaker's trial call.
         assert system.store.sizes()["results"] == count
         assert not system.recorder.of(ActorExited)

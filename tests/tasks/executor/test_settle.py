@@ -117,7 +117,7 @@ async def test_reads_do_not_delay_the_recovery_check():
 async def test_a_refused_result_is_published_again_before_the_task_is_requeued():
     async with fog() as system:
         system.store.away = True
-        system.broker.faults.refuse("results.pending", 2)
+        system.broker.faults.reject("results.pending", 2)
         handle = await system.submit(tasks.note, "a")
         await system.recorder.wait_for(TaskFinished)
         system.store.away = False
@@ -129,7 +129,7 @@ async def test_a_refused_result_is_published_again_before_the_task_is_requeued()
 async def test_a_task_is_not_acknowledged_until_its_result_is_stored():
     async with fog(publish_timeout_s=0.15) as system:
         system.store.away = True
-        system.broker.faults.refuse("results.pending", 2)
+        system.broker.faults.reject("results.pending", 2)
         handle = await system.submit(tasks.note, "a")
         await eventually(lambda: tasks.runs["a"] == 2, "it runs again")
         system.store.away = False
@@ -182,14 +182,14 @@ async def test_the_executor_reports_the_end_even_if_the_reaper_is_faster():
 
 async def test_a_refused_retry_is_published_again():
     async with fog() as system:
-        system.broker.faults.refuse("retry.1")
+        system.broker.faults.reject("retry.1")
         assert await (await system.submit(tasks.flaky, "a", 2)).result(5) == 3
         await settled(system)
 
 
 async def test_a_full_feed_does_not_keep_a_task_from_ending():
     async with fog() as system:
-        system.broker.faults.refuse("results.success", 3)
+        system.broker.faults.reject("results.success", 3)
         for n in range(3):
             assert await (await system.submit(tasks.add, n, 0)).result(5) == n
         await settled(system)

@@ -119,8 +119,8 @@ async def test_memory_of_imports_does_not_replace_a_process(tmp_path: Path, monk
 
 @both_loops
 async def test_an_answer_during_a_memory_check_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "SOON_S", 0.0002)
-    monkeypatch.setattr(memory, "LATE_S", 0.0002)
+    monkeypatch.setattr(memory, "MIN_POLL_S", 0.0002)
+    monkeypatch.setattr(memory, "MAX_POLL_S", 0.0002)
     async with ProcessPool(1) as pool:
         for size in range(300):
             assert await run(pool, tasks.eat, memory_mb=1024, mb=size % 3) == size % 3
@@ -128,20 +128,20 @@ async def test_an_answer_during_a_memory_check_is_not_lost(monkeypatch: pytest.M
 
 async def test_short_jobs_and_jobs_without_a_limit_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[float] = []
-    look = memory.MemoryWatch.look
+    look = memory.MemoryWatch.check
 
     async def counted(watch: memory.MemoryWatch) -> None:
         looks.append(anyio.current_time())
         await look(watch)
 
-    monkeypatch.setattr(memory.MemoryWatch, "look", counted)
-    monkeypatch.setattr(memory, "LATE_S", 10)
+    monkeypatch.setattr(memory.MemoryWatch, "check", counted)
+    monkeypatch.setattr(memory, "MAX_POLL_S", 10)
     monkeypatch.setattr(memory, "_FILL_MB_S", 1)
     async with ProcessPool(1) as pool:
         await run(pool, tasks.pid, memory_mb=512)
         await run(pool, tasks.eat, memory_mb=None, mb=1, hold_s=0.5)
         assert looks == []
-        monkeypatch.setattr(memory, "LATE_S", 0.1)
+        monkeypatch.setattr(memory, "MAX_POLL_S", 0.1)
         await run(pool, tasks.eat, memory_mb=512, mb=1, hold_s=0.5)
         assert looks
 
