@@ -19,11 +19,9 @@ from typing import Final, cast
 
 import anyio
 
+from fogactors.timings import DEFAULT_TIMINGS, Timings
+
 MAX_PENDING: Final = 128
-LOGIN_TIMEOUT_S: Final = 10.0
-"""The lifetime of a pending connection, including its TLS handshake."""
-GRACE_S: Final = 1.0
-"""The age at which a pending connection may be evicted in favor of a new one."""
 FLOOD_GRACE_S: Final = 0.1
 """The grace period right after an eviction. It is short, so that a flood drains from the backlog quickly."""
 RETRY_S: Final = 0.01
@@ -48,7 +46,13 @@ def bind(host: str, port: int) -> socket.socket:
 
 @asynccontextmanager
 async def accepting(
-    sock: socket.socket, factory: ProtocolFactory, *, max_bytes: int, ssl: SSLContext | None = None
+    sock: socket.socket,
+    factory: ProtocolFactory,
+    *,
+    max_bytes: int,
+    ssl: SSLContext | None = None,
+    max_pending: int = MAX_PENDING,
+    timings: Timings = DEFAULT_TIMINGS,
 ) -> AsyncGenerator[None]:
     """Accept connections while the block runs, then abort the pending ones.
 
@@ -57,8 +61,10 @@ async def accepting(
         factory: creates the protocol of each connection.
         max_bytes: the maximum number of bytes that a protocol receives before the login. Further input is deferred.
         ssl: enables TLS.
+        max_pending: the maximum number of unauthenticated connections.
+        timings: the login timeout and grace period.
     """
-    listener = _Listener(factory, max_bytes, ssl)
+    listener = _Listener(factory, max_bytes, ssl, max_pending, timings)
     task = asyncio.create_task(listener.run(sock))  # A task group would wrap the exceptions of the block.
     try:
         yield
@@ -67,26 +73,29 @@ async def accepting(
         for connection in tuple(listener.pending):
             connection.abort()
         with anyio.CancelScope(shield=True):
-            await asyncio.wait([task, *listener.handshakes], timeout=GRACE_S)
+            await asyncio.wait([task, *listener.handshakes], timeout=timings.login_grace_s)
 
 
-def _pending_limit() -> int:
-    """Return `MAX_PENDING`, or an eighth of the descriptors if that is less: a process has up to four listeners."""
+def _pending_limit(wanted: int) -> int:
+    """Return `wanted`, or an eighth of the descriptors if that is less: a process has up to four listeners."""
     descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
-    return min(MAX_PENDING, descriptors // 8) if descriptors > 0 else MAX_PENDING
+    return min(wanted, descriptors // 8) if descriptors > 0 else wanted
 
 
 class _Listener:
     """The accept loop. `pending` maps connections to the time and the wait count at their arrival, oldest first."""
 
-    def __init__(self, factory: ProtocolFactory, max_bytes: int, ssl: SSLContext | None) -> None:
+    def __init__(
+        self, factory: ProtocolFactory, max_bytes: int, ssl: SSLContext | None, max_pending: int, timings: Timings
+    ) -> None:
+        self.timings = timings
         self.loop = asyncio.get_running_loop()
         self.factory = factory
         self.max_bytes = max_bytes
         self.ssl = ssl
         self.pending: dict[_Connection, tuple[float, int]] = {}
         self.handshakes: set[asyncio.Task[None]] = set()
-        self._limit = _pending_limit()
+        self._limit = _pending_limit(max_pending)
         self._evicted_at = -math.inf
         self._waits = 0
 
@@ -116,7 +125,8 @@ class _Listener:
         while len(self.pending) > self._limit:
             [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
             oldest, now = next(each for each in self.pending if each.host == host), self.loop.time()
-            grace_s = FLOOD_GRACE_S if now - self._evicted_at < GRACE_S else GRACE_S
+            normal_s = self.timings.login_grace_s
+            grace_s = FLOOD_GRACE_S if now - self._evicted_at < normal_s else normal_s
             accepted_at, waits = self.pending[oldest]
             if now - accepted_at < grace_s or self._waits - waits < GRACE_WAITS:
                 self._waits += 1
@@ -135,7 +145,7 @@ class _Connection(asyncio.Protocol):
         self._sock = sock
         self._transport: asyncio.Transport | None = None
         self._protocol = listener.factory(self._on_login)
-        self._deadline = listener.loop.call_later(LOGIN_TIMEOUT_S, self.abort)
+        self._deadline = listener.loop.call_later(listener.timings.login_timeout_s, self.abort)
         self._budget: int | None = listener.max_bytes
         self._excess = b""
 

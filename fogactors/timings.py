@@ -29,6 +29,13 @@ class Timings:
     step_wait_s: float = 60.0
     """How long `ctx.step` waits for an unavailable store before the attempt fails."""
 
+    process_exit_s: float = 2.0
+    """How long a child process may take to exit by itself, so that its `atexit` functions run."""
+    memory_check_min_s: float = 0.05
+    """Interval between memory checks of a process near its limit. Shorter tasks are never checked."""
+    memory_check_max_s: float = 0.25
+    """Interval between memory checks of a process far below its limit."""
+
     flow_batch_s: float = 0.5
     """Age at which a partial batch of steps is submitted, so that a slow generator keeps its flow alive."""
     flow_abandoned_s: float = 300.0
@@ -53,6 +60,11 @@ class Timings:
     """Timeout of a request to a session's supervisor, which may be reconnecting."""
     event_drain_s: float = 10.0
     """How long running event handlers may continue after their subscription stops."""
+
+    login_timeout_s: float = 10.0
+    """How long a listener keeps an unauthenticated connection, including its TLS handshake."""
+    login_grace_s: float = 1.0
+    """Age at which an unauthenticated connection may be evicted in favor of a new one."""
 
     cluster_status_s: float = 20.0
     """Timeout of a `rabbitmqctl` query."""

@@ -29,9 +29,6 @@ from swarm.stack import Stack, switched_on
 
 _DEPLOY_S: Final = 300.0
 """Docker asks a registry for the digest of each image."""
-_POLL_S: Final = 1.0
-_POLL_CLUSTER_S: Final = 3.0
-"""RabbitMQ's tools cost a second of processor time each."""
 _NO_HOST: Final = "no suitable node"
 """Docker's words for a task without a host: the host is down, or no host has the label."""
 
@@ -155,7 +152,7 @@ def down(docker: Docker, name: str, timeout: float, say: Say = lambda _: None) -
             with suppress(DockerFailed):  # refused while a stopping container still uses the network
                 docker.run("network", "rm", *networks)
         first = False
-        time.sleep(_POLL_S)
+        time.sleep(docker.poll_s)
 
 
 # -- update
@@ -282,7 +279,7 @@ def _wait_cluster(docker: Docker, wanted: Deployment, timeout: float, say: Say) 
             say(f"waiting for the cluster: {missing}")
             told = missing
         # The tools take seconds of processor time, which the restarting broker needs on a busy machine.
-        time.sleep(max(_POLL_CLUSTER_S, 2 * (time.monotonic() - asked_at)))
+        time.sleep(max(3 * docker.poll_s, 2 * (time.monotonic() - asked_at)))
 
 
 def _update_roles(docker: Docker, wanted: Deployment, step_s: float, down: set[str], say: Say) -> list[ServiceState]:

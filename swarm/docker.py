@@ -22,7 +22,6 @@ NAMESPACE: Final = "com.docker.stack.namespace"
 """The label that holds the stack's name."""
 _CALL_S: Final = 60.0
 """A slow machine answers any simple question within this time, too."""
-_POLL_S: Final = 1.0
 _SHOWN: Final = 300
 _RESTARTS: Final = ("Image", "Args", "Env", "Configs", "Secrets")
 """Parts of a container's description whose change makes a new task."""
@@ -39,10 +38,12 @@ class Docker:
     Args:
         program: Its name or path.
         environment: Its variables, instead of those of this process.
+        poll_s: The interval between status queries while waiting, in seconds.
     """
 
     program: str = "docker"
     environment: Mapping[str, str] = field(default_factory=lambda: dict(os.environ), repr=False)
+    poll_s: float = 1.0
 
     def run(
         self,
@@ -289,4 +290,4 @@ def wait_whole(
         if text != told:
             say(f"waiting for {text}")
             told = text
-        time.sleep(_POLL_S)
+        time.sleep(docker.poll_s)

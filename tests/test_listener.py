@@ -18,26 +18,20 @@ from fogactors.observe.probe import ProbeServer
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import Reports
 from fogactors.testing.kit import eventually
+from fogactors.timings import Timings
 
 LIMIT = 4
 NEVER_S = 3600
 
 
-@pytest.fixture(autouse=True)
-def limits(monkeypatch):
-    monkeypatch.setattr(listener, "MAX_PENDING", LIMIT)
-    monkeypatch.setattr(listener, "LOGIN_TIMEOUT_S", NEVER_S)
-    monkeypatch.setattr(listener, "GRACE_S", 0.2)
-
-
 def on_both_loops(test):
-    """Run a test on asyncio and on uvloop. Its argument changes a constant of the listener."""
+    """Run a test on asyncio and on uvloop."""
 
     @pytest.mark.parametrize("use_uvloop", [False, True], ids=["asyncio", "uvloop"])
-    def run(monkeypatch, use_uvloop):
+    def run(use_uvloop):
         async def bounded():
             with anyio.fail_after(30):
-                await test(partial(monkeypatch.setattr, listener))
+                await test()
 
         anyio.run(bounded, backend_options={"use_uvloop": use_uvloop})
 
@@ -65,9 +59,9 @@ class Echo(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def echoing(tls=None):
+async def echoing(tls=None, timeout_s=NEVER_S, grace_s=0.2):
     """Yield a function that connects and sends bytes, and the server's open connections."""
-    opened = set()
+    opened, timings = set(), Timings(login_timeout_s=timeout_s, login_grace_s=grace_s)
 
     def connect(data=b"", source="127.0.0.1"):
         client = clients.enter_context(socket.create_connection(sock.getsockname(), 30, (source, 0)))
@@ -75,7 +69,9 @@ async def echoing(tls=None):
         return client
 
     with listener.bind("127.0.0.1", 0) as sock, ExitStack() as clients:
-        async with listener.accepting(sock, partial(Echo, opened), max_bytes=8, ssl=tls):
+        async with listener.accepting(
+            sock, partial(Echo, opened), max_bytes=8, ssl=tls, max_pending=LIMIT, timings=timings
+        ):
             yield connect, opened
     await eventually(lambda: not opened, "all connections close")
 
@@ -91,7 +87,7 @@ async def receive(client, size=1) -> bytes:
 
 
 @on_both_loops
-async def test_flood_evicts_only_pending_connections_and_admits_new_ones(configure):
+async def test_flood_evicts_only_pending_connections_and_admits_new_ones():
     async with echoing() as (connect, opened):
         user = connect(b"!")
         assert await receive(user) == b"!"
@@ -105,7 +101,7 @@ async def test_flood_evicts_only_pending_connections_and_admits_new_ones(configu
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
 @on_both_loops
-async def test_flood_does_not_evict_a_slow_client_of_another_host(configure):
+async def test_flood_does_not_evict_a_slow_client_of_another_host():
     async with echoing() as (connect, _):
         slow = connect(source="127.0.0.2")
         flood = [connect() for _ in range(2 * LIMIT)]
@@ -115,9 +111,8 @@ async def test_flood_does_not_evict_a_slow_client_of_another_host(configure):
 
 
 @on_both_loops
-async def test_burst_beyond_the_limit_waits_and_succeeds(configure):
-    configure("GRACE_S", NEVER_S)
-    async with echoing() as (connect, _):
+async def test_burst_beyond_the_limit_waits_and_succeeds():
+    async with echoing(grace_s=NEVER_S) as (connect, _):
         for client in [connect(b"a") for _ in range(10 * LIMIT)]:
             assert await receive(client) == b"a"
             client.send(b"!")
@@ -125,15 +120,14 @@ async def test_burst_beyond_the_limit_waits_and_succeeds(configure):
 
 
 @on_both_loops
-async def test_slow_event_loop_does_not_evict_clients_before_serving_them(configure):
-    configure("GRACE_S", 0)  # As if the loop had been blocked for the whole grace period.
-    async with echoing() as (connect, _):
+async def test_slow_event_loop_does_not_evict_clients_before_serving_them():
+    async with echoing(grace_s=0) as (connect, _):  # As if the loop had been blocked for the whole grace period.
         for client in [connect(b"!") for _ in range(3 * LIMIT)]:
             assert await receive(client) == b"!"
 
 
 @on_both_loops
-async def test_input_beyond_the_budget_is_delivered_only_after_login(configure):
+async def test_input_beyond_the_budget_is_delivered_only_after_login():
     async with echoing() as (connect, opened):
         client = connect(b"12345678rest")
         await anyio.wait_readable(client)
@@ -146,9 +140,8 @@ async def test_input_beyond_the_budget_is_delivered_only_after_login(configure):
 
 
 @on_both_loops
-async def test_activity_does_not_extend_the_deadline(configure):
-    configure("LOGIN_TIMEOUT_S", 0.1)
-    async with echoing() as (connect, opened):
+async def test_activity_does_not_extend_the_deadline():
+    async with echoing(timeout_s=0.1) as (connect, opened):
         never_reads, client = connect(b"*"), connect(b"a")
         await anyio.wait_readable(never_reads)
         with suppress(ConnectionError):
@@ -158,7 +151,7 @@ async def test_activity_does_not_extend_the_deadline(configure):
 
 
 @on_both_loops
-async def test_unfinished_tls_handshakes_count_as_pending(configure):
+async def test_unfinished_tls_handshakes_count_as_pending():
     async with echoing(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)) as (connect, _):
         flood = [connect(b"\x16") for _ in range(LIMIT + 1)]
         assert await receive(flood[0]) == b""
@@ -185,7 +178,9 @@ async def running(name):
 async def test_server_evicts_idle_connections_and_responds(name):
     async with running(name) as address:
         with ExitStack() as stack, anyio.fail_after(30):
-            oldest, *_, newest = (stack.enter_context(socket.create_connection(address)) for _ in range(LIMIT + 1))
+            oldest, *_, newest = (
+                stack.enter_context(socket.create_connection(address)) for _ in range(listener.MAX_PENDING + 1)
+            )
             assert await receive(oldest) == b""
             newest.send(b"GET /livez HTTP/1.0\r\n\r\n")
             assert await receive(newest, 12) == (b"AMQP\0\0\x09\x01" if name == "broker" else b"HTTP/1.0 200")

@@ -23,9 +23,6 @@ from fogactors.observe.trees import tree_live
 from fogactors.tasks.events import ThreadAbandoned
 from fogactors.text import printable
 
-PLAIN_S: Final = 5.0
-"""Seconds between two lines where there is no terminal."""
-
 WIDE: Final = 110
 """The least columns of a terminal in which the tree of actors stands beside the rest."""
 
@@ -38,21 +35,23 @@ async def live(
     refresh_s: float = 0.25,
     progress: Callable[[], Progress | None] = lambda: None,
     plain: bool = False,
+    plain_s: float = 5.0,
 ) -> None:
     """Show a program until cancelled.
 
     Args:
         program: the program.
         board: what has happened in it so far.
-        console: where to; without a terminal it gets a line every 5 s.
+        console: where to; without a terminal it gets plain lines.
         refresh_s: seconds between two views.
         progress: returns how far the job is, where the program has one that ends.
         plain: write lines on a terminal too.
+        plain_s: seconds between two such lines.
     """
     # isatty as well: FORCE_COLOR makes rich call a pipe a terminal, and frames are no use in a file.
     if plain or not (console.is_interactive and console.file.isatty()):
         while True:
-            await anyio.sleep(PLAIN_S)
+            await anyio.sleep(plain_s)
             line = plain_line(await take_snapshot(program), board, progress())
             console.print(line, highlight=False, markup=False, soft_wrap=True)
     # Not rich's own refreshing: that is a thread, which would read the board while the loop writes it.

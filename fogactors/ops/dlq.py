@@ -49,9 +49,6 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 
 # -- choose, by the index
 
-PAGE: Final = 2000
-"""Letters in one answer of the index: the number of answers determines how long a list of all letters takes."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
@@ -76,6 +73,8 @@ class Selection:
     newer_than_s: float | None = None
     states: frozenset[DeadLetterState] = frozenset({"parked"})
     limit: int | None = None
+    page_size: int = 2000
+    """Entries per index query. The number of queries determines how long a full listing takes."""
 
     def matches(self, letter: ParkedLetter, now: datetime) -> bool:
         """Return whether the letter passes all filters."""
@@ -106,7 +105,7 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[Parked
     left, end = selection.limit, await index.position()
     if end is None:
         return
-    async for batch in index.scan(PAGE):
+    async for batch in index.scan(selection.page_size):
         chosen = [each for each in batch if each.offset <= end and selection.matches(each, now)]
         if left is not None:
             chosen = chosen[:left]
@@ -132,7 +131,6 @@ PREFETCH: Final = 32
 """Letters that are read ahead; each may have a megabyte."""
 NEAR: Final = 256
 """Letters to skip by reading: opening the stream behind them costs several round trips."""
-READ_S: Final = 10.0
 CLOSE_S: Final = 3.0
 
 
@@ -157,8 +155,9 @@ class StreamReader:
     """Reads letters at chosen offsets of the stream. Letters in the order of the stream need one consumer; each step
     back needs another."""
 
-    def __init__(self, bus: Bus) -> None:
+    def __init__(self, bus: Bus, timeout: float = 10.0) -> None:
         self._bus = bus
+        self._timeout = timeout
         self._consumer: Consumer | None = None
         self._incoming: MemoryObjectReceiveStream[Delivery]
         self._outgoing: MemoryObjectSendStream[Delivery]
@@ -253,12 +252,12 @@ class StreamReader:
 
     async def _receive(self) -> Delivery:
         try:
-            with anyio.fail_after(READ_S):
+            with anyio.fail_after(self._timeout):
                 delivery = await self._incoming.receive()
         except TimeoutError:
             raise BusUnavailable(
-                f"the stream {DLQ_STREAM} gave nothing at offset {self._next} within {READ_S:g} s; the broker is slow, "
-                "or the stream was deleted and created again"
+                f"the stream {DLQ_STREAM} gave nothing at offset {self._next} within {self._timeout:g} s; "
+                "the broker is slow, or the stream was deleted and created again"
             ) from None
         except anyio.EndOfStream:
             raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {self._why_lost}") from None
@@ -330,8 +329,6 @@ def edited(letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] |
 BY: Final = "fogactors dlq"
 FULL_WAIT_S: Final = 60.0
 """Seconds to wait for a full queue. Then its letters fail, and those of other queues continue."""
-INDEXED_S: Final = 5.0
-"""Seconds in which the indexer must have read a new letter."""
 PURGES: Final = 50
 """Letters that are purged at the same time: a purge only waits for the broker's confirm."""
 
@@ -471,10 +468,10 @@ class Operator:
         message = Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
         await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
 
-    async def wait_indexed(self, letter: DeadLetter) -> bool:
+    async def wait_indexed(self, letter: DeadLetter, timeout: float = 5.0) -> bool:
         """Wait until the index has a stored letter, and return whether it has. Until then a replay by id would use the
         old revision."""
-        with anyio.move_on_after(INDEXED_S):
+        with anyio.move_on_after(timeout):
             while True:
                 known = await self.store.letters.get(letter.id)
                 if known is not None and (known.generation, known.revision) >= (letter.generation, letter.revision):

@@ -10,6 +10,7 @@ from typing import Any
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process.pool import Outcome, ProcessPool
 from fogactors.tasks.task import Registry, TaskDef
+from fogactors.timings import Timings
 
 
 class Failures:
@@ -73,8 +74,8 @@ class FailingRegistry(Registry):
 class FailingPool(ProcessPool):
     """A pool of worker processes that checks for a failure first."""
 
-    def __init__(self, size: int, failures: Failures, *, start_s: float) -> None:
-        super().__init__(size, start_s=start_s)
+    def __init__(self, size: int, failures: Failures, *, start_s: float, timings: Timings) -> None:
+        super().__init__(size, start_s=start_s, timings=timings)
         self._failures = failures
 
     async def run(

@@ -269,7 +269,7 @@ async def fog(
             registry=registry,
             store=wrap_store(MemoryStore(keyspace)),
             make_bus=make_bus,
-            make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s),
+            make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s, timings=timings),
             executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **settings),
             heartbeat=heartbeat,
             broker_node=broker_node,

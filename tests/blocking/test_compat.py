@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 from pika import BasicProperties
@@ -17,7 +18,7 @@ from fogactors.blocking import (
     TaskQueue,
     TaskStatus,
 )
-from fogactors.errors import CallTimeout, ConfigError, QueueMissing, Unroutable
+from fogactors.errors import CallTimeout, ConfigError, NoSuchService, QueueMissing, Unroutable
 from tests.blocking.support import DEADLINE_S, Heard, Worker, word
 from tests.support.polling import eventually_sync
 
@@ -119,21 +120,27 @@ def test_start_consuming_rejects_an_unknown_queue(name):
 
 
 def test_call_without_a_server_raises_timeout_error(name):
+    started = time.monotonic()
     with RPCClient(rabbitmq_url=f"memory://{name}") as caller, pytest.raises(TimeoutError):
-        caller.call(queue_name=name, request={}, timeout=0.2)
+        caller.call(queue_name=name, request={}, timeout=0.5)
+    assert time.monotonic() - started > 0.3  # It waited for a server to start.
 
 
-def test_prefetch_count_limits_concurrent_requests(backend, name, monkeypatch):
-    monkeypatch.setattr("fogactors.blocking.compat.wrappers.SERVER_START_S", DEADLINE_S)
+def test_prefetch_count_limits_concurrent_requests(backend, name):
     started, released = Heard(), Heard()
 
     def handler(request):
         started.add(request)
         return released.wait(1)
 
+    def call_once_started():
+        while True:
+            with suppress(NoSuchService):  # A busy machine can exceed the client's own wait for the server.
+                return caller.call(name, 1, DEADLINE_S)
+
     with RPCServer(rabbitmq_url=backend.url, queue_name=name) as server, RPCClient(backend.url) as caller:
         server.register_handler(handler=handler)
-        first = Worker(caller.call, name, 1, DEADLINE_S)  # It waits for the server to start.
+        first = Worker(call_once_started)
         serving = Worker(server.start, 1)
         started.wait(1)
         with pytest.raises(TimeoutError) as raised:

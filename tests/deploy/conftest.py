@@ -2,12 +2,14 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 
 import pytest
 
 from fogactors import cli
 from fogactors.cli.common import state
 from swarm.commands import swarm
+from swarm.docker import Docker
 from tests.deploy.client import ScriptedClient, path_with
 
 
@@ -29,6 +31,7 @@ def fog(client, tmp_path, monkeypatch, capsys):
     folder.mkdir()
     monkeypatch.chdir(folder)
     monkeypatch.setattr(state, "config", None)
+    monkeypatch.setattr("swarm.commands.Docker", partial(Docker, poll_s=0.01))
 
     def run(*words: str) -> tuple[int, str, str]:
         with monkeypatch.context() as patch:

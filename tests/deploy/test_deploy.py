@@ -18,12 +18,6 @@ STACK = str(ROOT / "swarm" / "stack.yml")
 NAMES = list(read_stack(Path(STACK), {}).services)
 
 
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    monkeypatch.setattr("swarm.docker._POLL_S", 0.01)
-    monkeypatch.setattr("swarm.deploy._POLL_S", 0.01)
-
-
 @pytest.fixture
 def env(fog):
     """A complete .env in the folder of the command; its values."""
@@ -188,7 +182,7 @@ def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
         ([service("redis", image="redis:2", update="completed")], [failed, task(new, at="3")]),
     )
     told: list[str] = []
-    (state,) = wait_whole(Docker(), "fog", ["redis"], 20, told.append)
+    (state,) = wait_whole(Docker(poll_s=0.01), "fog", ["redis"], 20, told.append)
     assert told == [
         "waiting for redis is not there",
         "waiting for redis 0/1, updating",
@@ -201,20 +195,20 @@ def test_the_wait_ends_with_what_is_missing(client):
     down = service("redis")
     on_services(client, ([down], [task(down, "failed", err="old", at="1"), task(down, "failed", err="new", at="2")]))
     with pytest.raises(DockerFailed, match=r"^not up within 0\.05 s: redis 0/1, new; rabbitmq1 is not there; `docker"):
-        wait_whole(Docker(), "fog", ["redis", "rabbitmq1"], 0.05)
+        wait_whole(Docker(poll_s=0.01), "fog", ["redis", "rabbitmq1"], 0.05)
 
 
 def test_the_wait_ends_at_once_when_docker_has_given_the_update_up(client):
     on_services(client, whole("redis", update="rollback_completed"))
     with pytest.raises(DockerFailed, match="an update was given up: redis 1/1, rollback_completed"):
-        wait_whole(Docker(), "fog", ["redis"], 600)
+        wait_whole(Docker(poll_s=0.01), "fog", ["redis"], 600)
 
 
 def test_managers_that_choose_a_leader_are_waited_for(client):
     on_services(client, whole("redis"))
     client.on("service ls", err="The swarm does not have a leader.", code=1)
     with pytest.raises(DockerFailed, match=r"not up within 0\.05 s: docker service ls .* does not have a leader"):
-        wait_whole(Docker(), "fog", ["redis"], 0.05)
+        wait_whole(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
 
 
 def test_status_says_what_is_wrong_and_exits_1(fog, client):

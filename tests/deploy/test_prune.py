@@ -6,8 +6,6 @@ import json
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from swarm.env import PASSWORDS, generated
 from swarm.secrets import superseded
 from swarm.stack import read_stack
@@ -15,11 +13,6 @@ from tests.deploy.client import on_five, on_services, service, task
 
 STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
 NAMES = list(read_stack(Path(STACK), {}).services)
-
-
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    monkeypatch.setattr("swarm.docker._POLL_S", 0.01)
 
 
 def made(name: str, day: int, *, key: str = "") -> dict[str, Any]:

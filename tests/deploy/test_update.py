@@ -19,12 +19,6 @@ NO_NODE = "no suitable node (1 node not available for new tasks)"
 SHORT = [{**QUEUES[0], "online": NODES[:2]}]
 
 
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    monkeypatch.setattr("swarm.docker._POLL_S", 0.01)
-    monkeypatch.setattr("swarm.deploy._POLL_CLUSTER_S", 0.01)
-
-
 @pytest.fixture
 def running(fog, client):
     """A stack that is up and whole, and a complete .env."""

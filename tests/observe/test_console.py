@@ -10,7 +10,6 @@ import pytest
 from rich.console import Console
 
 from fogactors.core import Actor, ActorNode, ActorSystem, ChildSpec, Intensity, SupervisorSpec
-from fogactors.observe import console as console_module
 from fogactors.observe.board import Board
 from fogactors.observe.console import eta, live, live_view, plain_line
 from fogactors.observe.snapshot import Progress, Snapshot, TierRow, take_snapshot
@@ -151,8 +150,7 @@ def tier_of(name: str, *, slow: bool) -> SupervisorSpec:
 
 
 @pytest.mark.asyncio
-async def test_take_snapshot_bears_a_slow_executor_and_one_that_is_down(monkeypatch):
-    monkeypatch.setattr("fogactors.observe.snapshot.LOAD_TIMEOUT_S", 0.05)
+async def test_take_snapshot_bears_a_slow_executor_and_one_that_is_down():
     down = SupervisorSpec(id="tier-executor-down")
     root = SupervisorSpec(id="root", children=(tier_of("good", slow=False), tier_of("slow", slow=True), down))
     async with ActorSystem() as system:
@@ -179,7 +177,7 @@ async def shown(file: io.StringIO, until: str, **options) -> str:
             async with anyio.create_task_group() as group:
 
                 async def show() -> None:
-                    await live(program_of(system), Board(), console=console, refresh_s=0.01, **options)
+                    await live(program_of(system), Board(), console=console, refresh_s=0.01, plain_s=0.01, **options)
 
                 group.start_soon(show)
                 while until not in file.getvalue():  # noqa: ASYNC110 - a file tells nobody that it was written
@@ -197,8 +195,7 @@ async def test_live_on_a_terminal_draws_again_and_again():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("file", "options"), [(io.StringIO, {}), (Terminal, {"plain": True})])
-async def test_live_elsewhere_is_a_plain_line(monkeypatch, file, options):
-    monkeypatch.setattr(console_module, "PLAIN_S", 0.01)
+async def test_live_elsewhere_is_a_plain_line(file, options):
     text = await shown(file(), "ETA", progress=lambda: Progress(1, 2, 0), **options)
     assert text.splitlines()[0] == "1 of 2 done, 0 failed, 3 running, 0 tasks/s, ETA -:--"
 

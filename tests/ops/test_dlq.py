@@ -122,7 +122,6 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
 
 
 async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_again(monkeypatch):
-    monkeypatch.setattr("fogactors.ops.dlq.PAGE", 1)
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
 
@@ -134,16 +133,15 @@ async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_
             await here.park(letter_of("a-0", generation=1), letter_of("a-1", generation=1))
 
         monkeypatch.setattr(operator, "replay_letter", replay_and_fail)
-        assert (await operator.replay(EVERYTHING)).done == 2
+        assert (await operator.replay(Selection(page_size=1))).done == 2
         assert [each.id for each in await here.tasks()] == ["a-0", "a-2"]
         assert await here.states() == {"a-0": "parked", "a-1": "parked", "a-2": "replayed"}
 
 
-async def test_a_limit_counts_across_pages(monkeypatch):
-    monkeypatch.setattr("fogactors.ops.dlq.PAGE", 1)
+async def test_a_limit_counts_across_pages():
     async with desk() as here:
         await here.park(*map(letter_of, ids(5)))
-        assert await chosen(here, limit=3) == ids(3)
+        assert await chosen(here, limit=3, page_size=1) == ids(3)
 
 
 async def test_an_interrupted_replay_goes_on_where_it_stopped():
@@ -301,13 +299,12 @@ async def test_a_replay_after_an_edit_takes_the_edited_one():
         assert found == {"a": b'{"a":7,"b":7}', "b": b'{"a":1,"b":2}'}
 
 
-async def test_an_edit_that_nobody_indexes_is_noticed(monkeypatch):
-    monkeypatch.setattr("fogactors.ops.dlq.INDEXED_S", 0.1)
+async def test_an_edit_that_nobody_indexes_is_noticed():
     async with desk() as here:
         await here.park(letter_of("a"))
         new = edited(letter_of("a"), b'{"a":7}', add)
         await here.operator().append(new)
-        assert not await here.operator().wait_indexed(new)
+        assert not await here.operator().wait_indexed(new, timeout=0.1)
 
 
 # -- purge, export, look

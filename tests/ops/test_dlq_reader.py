@@ -54,7 +54,7 @@ async def test_a_wide_gap_is_jumped_and_backwards_works_too():
         assert bus.opened == [0, 600, 5, 5]
 
 
-async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once(monkeypatch):
+async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(10)]
         await here.park(*letters)
@@ -80,9 +80,8 @@ async def test_another_message_in_its_place_is_not_taken_for_it(other):
                 await reader.letter(entry_of(letter_of("a"), 0))
 
 
-async def test_an_offset_that_never_comes_is_not_waited_for_without_end(monkeypatch):
-    monkeypatch.setattr("fogactors.ops.dlq.READ_S", 0.1)
-    async with desk() as here, StreamReader(here.bus) as reader:
+async def test_an_offset_that_never_comes_is_not_waited_for_without_end():
+    async with desk() as here, StreamReader(here.bus, timeout=0.1) as reader:
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="gave nothing at offset 7"):
             await reader.letter(entry_of(letter_of("a"), 7))
 

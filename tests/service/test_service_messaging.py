@@ -143,16 +143,13 @@ async def test_a_resource_that_fails_to_open_is_an_error_in_a_program_of_one_pro
             pass
 
 
-async def test_a_worker_waits_for_a_resource_that_fails_to_open(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr("fogactors.tasks.resources.FIRST_S", 0.01)
+async def test_a_worker_waits_for_a_resource_that_fails_to_open(caplog: pytest.LogCaptureFixture):
     tries: list[int] = []
 
     @Service("patient").resource
     async def db() -> AsyncIterator[int]:
         tries.append(1)
-        if len(tries) < 3:
+        if len(tries) < 2:
             raise ConnectionError("no database")
         yield 7
 

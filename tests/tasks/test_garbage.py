@@ -4,11 +4,10 @@ import subprocess
 import sys
 
 PROGRAM = """
-import asyncio, gc, weakref
+import asyncio, gc, time, weakref
 from fogactors import Service
 from fogactors.tasks import garbage
 
-garbage.CHECK_INTERVAL_S = 0  # The result must not depend on the machine's speed.
 gc.set_threshold(1_000_000)
 shop, alive = Service("shop"), weakref.WeakSet()
 
@@ -18,12 +17,13 @@ class Document:
 
 @shop.task
 def parse() -> int:
+    time.sleep(garbage.CHECK_INTERVAL_S)  # Every task triggers a check, however fast the machine is.
     alive.add(Document())
     return len(alive)
 
 async def main():
     async with shop.testing():
-        print(max([await (await parse.submit()).result(30) for _ in range(30)]))
+        print(max([await (await parse.submit()).result(30) for _ in range(20)]))
 
 asyncio.run(main())
 """

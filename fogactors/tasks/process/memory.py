@@ -23,11 +23,8 @@ import anyio.to_thread
 import psutil
 
 from fogactors.errors import MemoryLimitExceeded
+from fogactors.timings import Timings
 
-SOON_S: Final = 0.05
-"""The time between two checks of a process near its limit. A shorter job is not checked at all."""
-LATE_S: Final = 0.25
-"""The time between two checks of a process far from its limit."""
 _FILL_MB_S: Final = 4096.0
 """How fast a process may fill memory, for the time of the next check. One thread can fill 1,300 MiB a second."""
 _DIVIDE_SHARE: Final = 0.05
@@ -82,7 +79,8 @@ class ProcessTree:
 class MemoryWatch:
     """The memory limit of one job of the task `name`, in MiB for the whole family."""
 
-    def __init__(self, family: ProcessTree, name: str, limit_mb: float) -> None:
+    def __init__(self, family: ProcessTree, name: str, limit_mb: float, timings: Timings) -> None:
+        self._min_s, self._max_s = timings.memory_check_min_s, timings.memory_check_max_s
         self._family = family
         self._name = name
         self._limit_mb = limit_mb
@@ -99,13 +97,13 @@ class MemoryWatch:
             return
         began = time.perf_counter()
         took_mb = await anyio.to_thread.run_sync(self._family.proportional_mb, abandon_on_cancel=True)
-        self.pause_s = max(SOON_S, (time.perf_counter() - began) / _DIVIDE_SHARE)
+        self.pause_s = max(self._min_s, (time.perf_counter() - began) / _DIVIDE_SHARE)
         if took_mb > self._limit_mb:
             self._family.kill()
             raise MemoryLimitExceeded(self._text(took_mb))
 
     def _pause_s(self, resident_mb: float) -> float:
-        return min(LATE_S, max(SOON_S, (self._limit_mb - resident_mb) / _FILL_MB_S))
+        return min(self._max_s, max(self._min_s, (self._limit_mb - resident_mb) / _FILL_MB_S))
 
     def _text(self, took_mb: float) -> str:
         others = len(self._family) - 1

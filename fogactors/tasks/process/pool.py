@@ -37,6 +37,7 @@ from fogactors.tasks.process.frames import (
 )
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.tracing import traceparent
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,8 +47,6 @@ if TYPE_CHECKING:
     from anyio.abc import ByteReceiveStream, ByteSendStream, Process
 
 
-_GRACE_S: Final = 2.0
-"""How long an idle child may take to end by itself, for the `atexit` functions of its modules."""
 _REAP_S: Final = 5.0
 """How long to wait for a killed process. Only a process that hangs in the kernel takes more than a moment."""
 
@@ -55,7 +54,8 @@ _REAP_S: Final = 5.0
 class _Child:
     """A worker process and the pipes to it."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, timings: Timings) -> None:
+        self.timings = timings
         self.process = process
         self.tree = ProcessTree(process.pid)
         self.loaded: set[str] = set()
@@ -75,7 +75,7 @@ class _Child:
             return decode_reply(await self._stdout.receive_exactly(size))
         except (BrokenResourceError, ClosedResourceError, IncompleteRead, OSError) as error:
             # The pipe closes before the process has an exit code for the error message.
-            with anyio.move_on_after(_GRACE_S, shield=True):
+            with anyio.move_on_after(self.timings.process_exit_s, shield=True):
                 await self.process.wait()
             raise ChildCrashed(f"the worker process {self.process.pid} {self._describe_exit()}") from error
 
@@ -121,7 +121,7 @@ class _Child:
     async def close_stdin(self) -> None:
         """Ask the process to end, and wait for a moment."""
         await self._stdin.aclose()
-        with anyio.move_on_after(_GRACE_S):
+        with anyio.move_on_after(self.timings.process_exit_s):
             await self.process.wait()
 
 
@@ -138,6 +138,7 @@ class ProcessPool:
         start_s: seconds that a process may take to start, and again to import a task's module.
         env: additional environment variables. The children inherit the others except `FOGACTORS_*`, which may hold
             passwords.
+        timings: internal timeouts and intervals.
     """
 
     def __init__(
@@ -147,7 +148,9 @@ class ProcessPool:
         recycle_after: int = RECYCLE_AFTER,
         start_s: float = START_TIMEOUT_S,
         env: Mapping[str, str] | None = None,
+        timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
+        self._timings = timings
         self._size = size
         self._recycle_after = recycle_after
         self._start_s = start_s
@@ -256,7 +259,7 @@ class ProcessPool:
                 )
         except (OSError, TimeoutError) as error:
             raise StartFailed(f"a worker process could not be started: {error}") from error
-        child = _Child(process)
+        child = _Child(process, self._timings)
         self._children.add(child)
         try:
             with anyio.fail_after(self._start_s):
@@ -291,7 +294,7 @@ class ProcessPool:
         raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
 
     async def _retire(self, child: _Child) -> None:
-        with CancelScope(shield=True):  # bounded by _GRACE_S and _REAP_S
+        with CancelScope(shield=True):  # bounded by process_exit_s and _REAP_S
             await child.close_stdin()
             await self._destroy(child)
 
@@ -308,7 +311,7 @@ class ProcessPool:
 
 
 def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
-    return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb)
+    return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb, child.timings)
 
 
 def _import_path() -> list[str]:

@@ -129,9 +129,9 @@ def test_what_fits_is_taken(kept):
     )
 
 
-def test_there_is_a_bound_to_how_many_there_can_be(kept, clock, monkeypatch):
-    monkeypatch.setattr(reports, "MOST", 2)
-    assert [kept.take(report(id=n)) for n in (1, 2, 3)] == ["taken", "taken", "refused"]
+def test_there_is_a_bound_to_how_many_there_can_be(kept, clock):
+    assert all(kept.take(report(id=n)) == "taken" for n in range(reports.MOST))
+    assert kept.take(report(id=reports.MOST)) == "refused"
     assert kept.take(report(id=1, seq=2)) == "taken"
     clock.now = 30.0
-    assert kept.take(report(id=3)) == "taken"
+    assert kept.take(report(id=reports.MOST)) == "taken"

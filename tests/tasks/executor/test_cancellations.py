@@ -163,14 +163,13 @@ async def test_an_older_generation_does_not_replace_a_newer_one():
     assert of("b", 1) not in known
 
 
-async def test_cancellations_from_commands_do_not_replace_those_from_the_store(monkeypatch):
-    monkeypatch.setattr(cancellations, "MOST_TOLD", 3)
+async def test_cancellations_from_commands_do_not_replace_those_from_the_store():
     known = Cancellations(Recorded({f"r{n}": 0 for n in range(10)}), lambda: None, FAST)
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.wait_loaded()
         group.cancel_scope.cancel()
-    for n in range(5):
+    for n in range(cancellations.MOST_TOLD + 2):
         known.add(f"t{n}")
     assert all(of(f"r{n}", 0) in known for n in range(10))
     assert [of(f"t{n}", 0) in known for n in range(5)] == [False, False, True, True, True]

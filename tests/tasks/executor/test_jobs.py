@@ -7,7 +7,6 @@ import anyio.lowlevel
 import pytest
 import uvloop
 
-from fogactors.tasks.executor import jobs
 from fogactors.tasks.executor.jobs import Jobs, TimeLimits
 
 
@@ -31,8 +30,7 @@ async def test_the_error_of_a_job_is_reported_and_the_others_go_on():
 
 
 @pytest.mark.asyncio
-async def test_closing_ends_a_job_that_catches_its_first_cancellation(monkeypatch):
-    monkeypatch.setattr(jobs, "CANCEL_AGAIN_S", 0.01)
+async def test_closing_ends_a_job_that_catches_its_first_cancellation():
     group, cancelled = Jobs(lambda error: pytest.fail(repr(error))), 0
 
     async def stubborn() -> None:

@@ -22,6 +22,7 @@ from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.threads import ThreadPool
+from fogactors.timings import Timings
 from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks
 from tests.tasks.process.test_pool import both_loops, dead
@@ -118,10 +119,8 @@ async def test_memory_of_imports_does_not_replace_a_process(tmp_path: Path, monk
 
 
 @both_loops
-async def test_an_answer_during_a_memory_check_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "MIN_POLL_S", 0.0002)
-    monkeypatch.setattr(memory, "MAX_POLL_S", 0.0002)
-    async with ProcessPool(1) as pool:
+async def test_an_answer_during_a_memory_check_is_not_lost() -> None:
+    async with ProcessPool(1, timings=Timings(memory_check_min_s=0.0002, memory_check_max_s=0.0002)) as pool:
         for size in range(300):
             assert await run(pool, tasks.eat, memory_mb=1024, mb=size % 3) == size % 3
 
@@ -135,13 +134,11 @@ async def test_short_jobs_and_jobs_without_a_limit_are_not_checked(monkeypatch: 
         await look(watch)
 
     monkeypatch.setattr(memory.MemoryWatch, "check", counted)
-    monkeypatch.setattr(memory, "MAX_POLL_S", 10)
-    monkeypatch.setattr(memory, "_FILL_MB_S", 1)
-    async with ProcessPool(1) as pool:
+    async with ProcessPool(1, timings=Timings(memory_check_max_s=10, memory_check_min_s=10)) as pool:
         await run(pool, tasks.pid, memory_mb=512)
         await run(pool, tasks.eat, memory_mb=None, mb=1, hold_s=0.5)
         assert looks == []
-        monkeypatch.setattr(memory, "MAX_POLL_S", 0.1)
+    async with ProcessPool(1) as pool:
         await run(pool, tasks.eat, memory_mb=512, mb=1, hold_s=0.5)
         assert looks
 

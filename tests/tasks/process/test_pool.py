@@ -15,9 +15,9 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
-from fogactors.tasks.process import pool as isolation
 from fogactors.tasks.process.frames import Done, Failed, Outcome, Skipped
 from fogactors.tasks.process.pool import ProcessPool
+from fogactors.timings import Timings
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.anyio
@@ -335,11 +335,10 @@ async def test_prestart_is_idempotent_and_bounded_by_the_size() -> None:
 
 
 @both_loops
-async def test_close_leaves_no_process_and_no_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(isolation, "_GRACE_S", 0.3)
+async def test_close_leaves_no_process_and_no_descriptor(tmp_path: Path) -> None:
 
     async def use(note: Path) -> None:
-        async with ProcessPool(2) as pool, anyio.create_task_group() as group:
+        async with ProcessPool(2, timings=Timings(process_exit_s=0.3)) as pool, anyio.create_task_group() as group:
 
             async def crash() -> None:
                 with pytest.raises(ChildCrashed):
