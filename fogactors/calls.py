@@ -80,26 +80,26 @@ def fingerprint(value: Any) -> str:
     """Return a hash of a value's JSON form, whatever the order of its dicts and sets. Raises `BAD_VALUE`."""
     import hashlib  # here, so that worker processes start without it
 
-    return hashlib.sha256(_encode(_in_order(value))).hexdigest()[:32]
+    return hashlib.sha256(_encode(_canonical(value))).hexdigest()[:32]
 
 
-def _in_order(value: Any) -> Any:
+def _canonical(value: Any) -> Any:
     # Not msgspec's `order`, which refuses keys that are no text, and sets whose members cannot be compared.
     kind = cast("type[Any]", type(value))
     if isinstance(value, Struct):
-        return [value.__struct_config__.tag, _in_order(msgspec.structs.asdict(value))]
+        return [value.__struct_config__.tag, _canonical(msgspec.structs.asdict(value))]
     if is_dataclass(kind):
-        return _in_order({each.name: getattr(value, each.name) for each in fields(kind)})
+        return _canonical({each.name: getattr(value, each.name) for each in fields(kind)})
     if _is_model(kind):
         try:
-            return Raw(_encode(_in_order(value.model_dump())))
+            return Raw(_encode(_canonical(value.model_dump())))
         except TypeError:  # a field has a type that only pydantic can encode
-            return _in_order(_to_wire(value))
+            return _canonical(_to_wire(value))
     if issubclass(kind, dict):
-        return dict(sorted((_encode(key).decode(), _in_order(it)) for key, it in value.items() if it is not UNSET))
+        return dict(sorted((_encode(key).decode(), _canonical(it)) for key, it in value.items() if it is not UNSET))
     if issubclass(kind, (set, frozenset)):
-        return sorted(map(_in_order, value), key=_encode)
-    return list(map(_in_order, value)) if issubclass(kind, (list, tuple)) else value
+        return sorted(map(_canonical, value), key=_encode)
+    return list(map(_canonical, value)) if issubclass(kind, (list, tuple)) else value
 
 
 def reason(error: BaseException) -> str:
@@ -221,11 +221,11 @@ class Function:
         self.is_async = inspect.iscoroutinefunction(called)
         self._error = error
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
-            raise self.refused("it is a generator, and nobody would run it; return the values as a list")
+            raise self.definition_error("it is a generator, and nobody would run it; return the values as a list")
         try:
             signature = read_signature(fn)
         except (TypeError, ValueError) as problem:
-            raise self.refused(str(problem)) from problem
+            raise self.definition_error(str(problem)) from problem
         self.parameters: Mapping[str, inspect.Parameter] = {
             name: each for name, each in signature.parameters.items() if name not in filled
         }
@@ -234,16 +234,16 @@ class Function:
         module = sys.modules.get(getattr(inner, "__module__", None) or "")
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
-    def take_out(self, kind: type[T]) -> dict[str, T]:
+    def pop_injected(self, kind: type[T]) -> dict[str, T]:
         """Take away the parameters whose default is a `kind`, because callers do not fill them. Return the defaults by
         name."""
         taken = {name: each.default for name, each in self.parameters.items() if isinstance(each.default, kind)}
         self.parameters = {name: each for name, each in self.parameters.items() if name not in taken}
         return taken
 
-    def refused(self, why: str) -> ConfigError:
+    def definition_error(self, detail: str) -> ConfigError:
         """Make the error that says why it cannot be what it is meant to be."""
-        return self._error(f"{self.subject}: {why}")
+        return self._error(f"{self.subject}: {detail}")
 
     def hint(self, annotation: Any) -> Any:
         """Return the type that an annotation of this function means; `Any` where there is none.
@@ -266,11 +266,11 @@ class Function:
         if hint in (object, typing.NoReturn, typing.Never) or isinstance(hint, TypeVar):
             return Any
         try:
-            foreign = _foreign_type(msgspec.inspect.type_info(hint))
+            foreign = _unsupported_type(msgspec.inspect.type_info(hint))
         except (TypeError, ValueError) as error:
-            raise self.refused(f"{what}: {reason(error)}") from error
+            raise self.definition_error(f"{what}: {reason(error)}") from error
         if foreign is not None:
-            raise self.refused(f"{what}: {foreign.__qualname__} has no JSON form; {JSON_TYPES}")
+            raise self.definition_error(f"{what}: {foreign.__qualname__} has no JSON form; {JSON_TYPES}")
         return hint
 
     def data_decoder(self, envelope: type[Any], data_type: Any = None) -> Decoder:
@@ -287,7 +287,7 @@ class Function:
         try:
             inspect.Signature(list(self.parameters.values())).bind(None)
         except TypeError as error:
-            raise self.refused(f"it must take one argument, the {kind}: {error}") from error
+            raise self.definition_error(f"it must take one argument, the {kind}: {error}") from error
 
         def data_type_of() -> Any:
             if data_type is not None:
@@ -299,7 +299,7 @@ class Function:
                     return self.typed(f"the data of its {kind}", typing.get_args(each)[0])
             if hint is not Any and isinstance(hint, type) and hint not in envelope.__mro__:
                 name = cast("type[Any]", hint).__name__
-                raise self.refused(
+                raise self.definition_error(
                     f"parameter {parameter.name!r} is given a {kind}, not a {name}; annotate it as {kind}[{name}]"
                 )
             return Any
@@ -324,7 +324,7 @@ class Decoder:
         self._type: Any = None
         self.decode: Callable[[Raw | bytes], Any] = self._decode_first
         with suppress(NameError):
-            self._make()
+            self._build()
 
     def ready(self) -> Any:
         """Return the type.
@@ -334,14 +334,16 @@ class Decoder:
         """
         if self._type is None:
             try:
-                self._make()
+                self._build()
             except NameError as error:
-                raise self._function.refused(
+                raise self._function.definition_error(
                     f"its annotations name {error.name!r}, which its module does not define when it runs; "
                     "import it outside of `if TYPE_CHECKING`"
                 ) from error
             except (AttributeError, SyntaxError, TypeError) as error:
-                raise self._function.refused(f"its annotations cannot be evaluated: {reason(error)}") from error
+                raise self._function.definition_error(
+                    f"its annotations cannot be evaluated: {reason(error)}"
+                ) from error
         return self._type
 
     def encode_result(self, value: Any) -> bytes:
@@ -362,10 +364,10 @@ class Decoder:
         check_unchanged("result", value, received, self._type)
         return raw
 
-    def _make(self) -> None:
-        made = self._type_of()
-        self.decode = msgspec.json.Decoder(made, dec_hook=_from_wire).decode
-        self._type = made
+    def _build(self) -> None:
+        built = self._type_of()
+        self.decode = msgspec.json.Decoder(built, dec_hook=_from_wire).decode
+        self._type = built
 
     def _decode_first(self, raw: Raw | bytes) -> Any:
         self.ready()
@@ -398,7 +400,7 @@ class Arguments:
         parameters = function.parameters.values()
         for each in parameters:
             if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-                raise function.refused(
+                raise function.definition_error(
                     f"parameter {each} cannot be filled by name; name each parameter, and use functools.wraps in a "
                     "decorator"
                 )
@@ -407,7 +409,7 @@ class Arguments:
         self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self._struct: type[Struct] | None = None
         self.parameters: Mapping[str, Parameter] = {}
-        self._decoder = Decoder(function, self._make)
+        self._decoder = Decoder(function, self._build)
 
     def ready(self) -> type[Struct]:
         """Make its types now. Raises `ConfigError`, as `Decoder.ready`."""
@@ -428,7 +430,7 @@ class Arguments:
             raise ValueError(_explain(error)) from error
         return Raw(raw)
 
-    def encode_some(self, kwargs: dict[str, Any]) -> Raw:
+    def encode_partial(self, kwargs: dict[str, Any]) -> Raw:
         """Encode some of the arguments of a call. Raises `ValueError`, as `encode`."""
         self.ready()
         for name, value in kwargs.items():
@@ -465,7 +467,7 @@ class Arguments:
         values = self.by_name(raw).items()
         return fingerprint({name: value for name, value in values if value != self._defaults.get(name, UNSET)})
 
-    def _make(self) -> type[Struct]:
+    def _build(self) -> type[Struct]:
         function = self._function
         parameters = function.parameters.values()
         types = {
@@ -499,7 +501,7 @@ def _explain(error: Exception) -> str:
     return text.replace("Object contains unknown field", "unknown argument")
 
 
-def _foreign_type(node: object, seen: set[int] | None = None) -> type[Any] | None:
+def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] | None:
     """Return the first type inside a msgspec type description that has no JSON form."""
     seen = set() if seen is None else seen
     if isinstance(node, msgspec.inspect.CustomType):
@@ -512,7 +514,7 @@ def _foreign_type(node: object, seen: set[int] | None = None) -> type[Any] | Non
         parts = msgspec.structs.astuple(node)
     else:
         return None
-    return next((found for part in parts if (found := _foreign_type(part, seen))), None)
+    return next((found for part in parts if (found := _unsupported_type(part, seen))), None)
 
 
 # -- failures as data --------------------------------------------------------------------------------------------------
@@ -529,7 +531,7 @@ def error_info(error: BaseException) -> ErrorInfo:
     cancellation from inside it.
     """
     is_ours = isinstance(error, FogError) and not isinstance(error, StrayCancellation)
-    trace = None if is_ours and _of_user(error.__traceback__) is None else _traceback(error)
+    trace = None if is_ours and _user_frames(error.__traceback__) is None else _traceback(error)
     return ErrorInfo(type=type(error).__name__, message=_text(error), traceback=trace)
 
 
@@ -571,26 +573,26 @@ def _text(error: BaseException) -> str:
         text = str(error)
     except BaseException as unprintable:  # the user's own class, so anything may happen
         text = f"<its text raised {type(unprintable).__name__}>"
-    return _portable(text[:MESSAGE_LIMIT])
+    return _escape_surrogates(text[:MESSAGE_LIMIT])
 
 
 def _traceback(error: BaseException) -> str | None:
     try:
         import traceback  # here, so that worker processes start without it
 
-        frames = _of_user(error.__traceback__) or error.__traceback__
-        return _portable("".join(traceback.format_exception(type(error), error, frames))[-TRACEBACK_LIMIT:])
+        frames = _user_frames(error.__traceback__) or error.__traceback__
+        return _escape_surrogates("".join(traceback.format_exception(type(error), error, frames))[-TRACEBACK_LIMIT:])
     except BaseException:  # out of memory, or a `__cause__` that is a trap: the failure itself still counts
         return None
 
 
-def _of_user(frames: TracebackType | None) -> TracebackType | None:
+def _user_frames(frames: TracebackType | None) -> TracebackType | None:
     # By the package, because a worker process runs as `__main__`.
     while frames is not None and str(frames.tb_frame.f_globals.get("__package__")).startswith("fogactors"):
         frames = frames.tb_next
     return frames
 
 
-def _portable(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     """Lone surrogates, as in file names that are no UTF-8, cannot be encoded."""
     return text.encode("utf-8", "backslashreplace").decode()

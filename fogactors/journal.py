@@ -34,7 +34,7 @@ except ImportError:  # Windows
 
 NAME: Final = "fogactors.db"
 VERSION: Final = 2
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """The wait before a failed transaction is repeated."""
 CLOSE_S: Final = 10.0
 """Time for the last transactions at the end."""
@@ -81,7 +81,7 @@ class SavedMessage:
     returns: int | None = None
 
 
-Found = Callable[[int, Sequence[SavedMessage]], None]
+ReadCallback = Callable[[int, Sequence[SavedMessage]], None]
 """Gets the messages that were read, and the last id that was looked for."""
 
 
@@ -103,7 +103,7 @@ class _Read:
     """A request for messages."""
 
     ids: Sequence[int]
-    found: Found
+    found: ReadCallback
 
 
 class Journal:
@@ -116,7 +116,7 @@ class Journal:
         last_id: the largest id of a message.
         entries: the same for other things: value and expiry (Unix time) by kind and key.
         set_aside: a damaged file that was found at the start, and renamed.
-        trouble: why the last transaction failed; empty if it did not. It is repeated until it works.
+        last_error: why the last transaction failed; empty if it did not. It is repeated until it works.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
@@ -126,13 +126,13 @@ class Journal:
         self._changes: _Changes | None = None
         self._last: asyncio.Future[str] = self._loop.create_future()
         self._last.set_result("")
-        self._handed: SimpleQueue[_Changes | _Read | None] = SimpleQueue()
+        self._inbox: SimpleQueue[_Changes | _Read | None] = SimpleQueue()
         self.waiting: dict[tuple[str, int], deque[int]] = {}
         self.returned: list[SavedMessage] = []
         self.last_id = 0
         self.entries: dict[str, dict[str, tuple[float | None, bytes]]] = {}
         self.set_aside: Path | None = None
-        self.trouble = ""
+        self.last_error = ""
 
     @classmethod
     @asynccontextmanager
@@ -158,8 +158,8 @@ class Journal:
             try:
                 yield journal
             finally:
-                journal._hand_over()
-                journal._handed.put(None)
+                journal._submit_changes()
+                journal._inbox.put(None)
                 with anyio.CancelScope(shield=True):
                     await anyio.to_thread.run_sync(thread.join, CLOSE_S)
                 connection.close()
@@ -184,14 +184,14 @@ class Journal:
     def _now(self) -> _Changes:
         if self._changes is None:
             self._changes = _Changes(self._loop.create_future())
-            self._loop.call_soon(self._hand_over)
+            self._loop.call_soon(self._submit_changes)
         return self._changes
 
-    def _hand_over(self) -> None:
+    def _submit_changes(self) -> None:
         changes, self._changes = self._changes, None
         if changes is not None:
             self._last = changes.saved
-            self._handed.put(changes)
+            self._inbox.put(changes)
 
     def add(self, message: SavedMessage) -> None:
         """Save a message, whose id is larger than all before it."""
@@ -225,22 +225,22 @@ class Journal:
         """Wait until all changes until now are saved, or could not be. Return the error then, otherwise an empty
         text."""
         waits = self._last if self._changes is None else self._changes.saved
-        return self.trouble if waits.done() else await asyncio.shield(waits)
+        return self.last_error if waits.done() else await asyncio.shield(waits)
 
     def on_saved(self, callback: Any) -> None:
         """Call a function with the same text, when all changes until now are saved or could not be."""
         waits = self._last if self._changes is None else self._changes.saved
         if waits.done():  # perhaps with an error that has passed
-            self._loop.call_soon(callback, self.trouble)
+            self._loop.call_soon(callback, self.last_error)
         else:
             waits.add_done_callback(lambda future: callback(future.result()))
 
     # -- messages that are only here
 
-    def read(self, ids: Sequence[int], found: Found) -> None:
+    def read(self, ids: Sequence[int], found: ReadCallback) -> None:
         """Read messages, and call a function with the first of them, as many as `READ_BYTES` allows."""
         # In the next turn: the latest of them may be among the changes of this one, which go together.
-        self._loop.call_soon(self._handed.put, _Read(ids, found))
+        self._loop.call_soon(self._inbox.put, _Read(ids, found))
 
     def read_now(self, ids: Sequence[int]) -> list[SavedMessage]:
         """Return messages while the program starts, when it does not matter that this blocks."""
@@ -275,11 +275,11 @@ class Journal:
         """Write changes and read messages, until `None` is handed over and all is written."""
         changes: list[_Changes] = []
         reads: list[_Read] = []
-        ends_at = math.inf
-        while time.monotonic() < ends_at:
-            for each in self._next(AGAIN_S if changes or reads else None):
+        deadline = math.inf
+        while time.monotonic() < deadline:
+            for each in self._next(RETRY_S if changes or reads else None):
                 if each is None:
-                    ends_at = time.monotonic() + CLOSE_S
+                    deadline = time.monotonic() + CLOSE_S
                 elif isinstance(each, _Read):
                     reads.append(each)
                 else:
@@ -289,19 +289,19 @@ class Journal:
                 self._commit(changes)
             except Exception as failed:  # what is no fault of the disk must be told, too, and not end the thread
                 error = f"the journal cannot be written: {failed}"
-            self._tell(changes, error)
+            self._notify(changes, error)
             if not error:
                 changes = []
             try:  # also when nothing can be written: what is here can still be delivered
-                self._answer(reads, {row[0]: SavedMessage(*row) for each in changes for row in each.added})
+                self._serve_reads(reads, {row[0]: SavedMessage(*row) for each in changes for row in each.added})
             except Exception as failed:
-                self._tell([], f"the journal cannot be read: {failed}")
-            if ends_at < math.inf and not changes:
+                self._notify([], f"the journal cannot be read: {failed}")
+            if deadline < math.inf and not changes:
                 return
             if not changes and not reads:
-                self._shrink()
+                self._vacuum()
 
-    def _shrink(self) -> None:
+    def _vacuum(self) -> None:
         """Give unused space back, until there is something else to do."""
 
         def free_pages() -> int:
@@ -309,7 +309,7 @@ class Journal:
 
         with suppress(sqlite3.Error):  # a full disk, perhaps
             before = free_pages()
-            while self._handed.empty() and free_pages() > FREED_PAGES:  # the next messages use the rest
+            while self._inbox.empty() and free_pages() > FREED_PAGES:  # the next messages use the rest
                 # A script, because `execute` frees only one page.
                 self._connection.executescript(f"PRAGMA incremental_vacuum({FREED_PAGES})")
             if free_pages() < before:
@@ -319,12 +319,12 @@ class Journal:
         """Return what was handed over. Wait for it, at most `wait_s` seconds."""
         handed: list[_Changes | _Read | None] = []
         with suppress(Empty):
-            handed.append(self._handed.get(timeout=wait_s))
+            handed.append(self._inbox.get(timeout=wait_s))
             while True:
-                handed.append(self._handed.get_nowait())
+                handed.append(self._inbox.get_nowait())
         return handed
 
-    def _answer(self, reads: list[_Read], unsaved: Mapping[int, SavedMessage]) -> None:
+    def _serve_reads(self, reads: list[_Read], unsaved: Mapping[int, SavedMessage]) -> None:
         while reads:
             read, found, size, last = reads[0], list[SavedMessage](), 0, 0
             for last in read.ids:
@@ -367,15 +367,15 @@ class Journal:
                 else:
                     self._connection.execute("INSERT OR REPLACE INTO history VALUES (?, ?)", (position, chunk))
 
-    def _tell(self, all_changes: list[_Changes], error: str) -> None:
-        def tell() -> None:
-            self.trouble = error
+    def _notify(self, all_changes: list[_Changes], error: str) -> None:
+        def notify() -> None:
+            self.last_error = error
             for changes in all_changes:
                 if not changes.saved.done():
                     changes.saved.set_result(error)
 
         with suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(tell)
+            self._loop.call_soon_threadsafe(notify)
 
 
 def copy(folder: Path, target: Path) -> int:

@@ -306,7 +306,7 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     tier: Text
     priority: Priority
     started: Count = 0
-    ended: dict[TaskState, Count] = {}
+    finished: dict[TaskState, Count] = field(default={}, name="ended")
     retried: Count = 0
     requeued: Count = field(default=0, name="handed_back")
     crashed: Count = 0

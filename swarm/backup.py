@@ -65,7 +65,7 @@ them. A damaged copy changes nothing."""
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class Manifest:
     """The manifest of a backup.
 
     Args:
@@ -80,7 +80,7 @@ class Copy:
     files: Mapping[str, str]
 
 
-def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> Copy:
+def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> Manifest:
     """Write a backup to a new folder. The folder appears only when the backup is complete.
 
     Args:
@@ -100,7 +100,7 @@ def save(docker: Docker, stack: str, redis: str, broker: str, folder: Path) -> C
         with _private(work / _DEFINITIONS) as file:
             file.write(in_broker(docker, broker, *EXPORT).encode())
         files = {name: _digest(work / name) for name in (_RDB, _DEFINITIONS)}
-        copy = Copy(stack, datetime.now(UTC).isoformat(timespec="seconds"), version, files)
+        copy = Manifest(stack, datetime.now(UTC).isoformat(timespec="seconds"), version, files)
         with _private(work / _MANIFEST) as file:
             file.write(json.dumps(asdict(copy), indent=2).encode() + b"\n")
         work.rename(folder)
@@ -146,11 +146,11 @@ def _digest(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def read_copy(folder: Path) -> Copy:
+def read_manifest(folder: Path) -> Manifest:
     """Return the manifest of a backup. Raises `ConfigError` when the backup is incomplete or damaged."""
     try:
         found: dict[str, Any] = json.loads((folder / _MANIFEST).read_bytes())
-        copy = Copy(**found)
+        copy = Manifest(**found)
         for name in (_RDB, _DEFINITIONS):
             if _digest(folder / name) != copy.files[name]:
                 raise ConfigError(f"{folder / name} is not as it was made: its checksum differs")

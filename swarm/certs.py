@@ -73,7 +73,7 @@ def make_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DA
             (work / "openssl.cnf").write_text(_EXTENSIONS.format(names=", ".join(kinds)))
             good = _serves(folder, names) and not renew
             if not good and not all((folder / name).exists() for name in ("ca.key", "ca.crt")):
-                _refuse_half(folder)
+                _reject_incomplete_ca(folder)
                 _key(work / "ca.key")
                 subject = ("-subj", "/CN=fogactors private CA", "-extensions", "ca", "-days", str(CA_DAYS))
                 _openssl(work, "req", "-new", "-x509", "-sha256", "-key", "ca.key", "-out", "ca.crt", *subject)
@@ -109,7 +109,7 @@ def _checked(name: str) -> str:
     return name
 
 
-def _refuse_half(folder: Path) -> None:
+def _reject_incomplete_ca(folder: Path) -> None:
     """Raise `ConfigError` rather than replace a CA: that would invalidate the certificates that it has signed."""
     left = [name for name in ("ca.key", "ca.crt", "server.key", "server.crt") if (folder / name).exists()]
     if left:

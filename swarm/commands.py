@@ -17,8 +17,8 @@ from fogactors.text import printable
 from swarm import backup as copies
 from swarm import deploy as stacks
 from swarm.certs import SERVER_DAYS, make_certs
-from swarm.docker import Docker, DockerFailed, ServiceState, look, nodes, service_names, wait_whole
-from swarm.doctor import Finding, examine, needs_of, plain_pages
+from swarm.docker import Docker, DockerFailed, ServiceState, nodes, service_names, service_states, wait_converged
+from swarm.doctor import Finding, examine, needs_of, unencrypted_management_warning
 from swarm.env import (
     PASSWORDS,
     add_values,
@@ -35,7 +35,7 @@ from swarm.secrets import missing, prune
 from swarm.stack import Stack, read_stack, switched_on
 
 _REDIS_UP_S: Final = 120.0
-_REDIS_FACTS: Final = (
+_REDIS_INFO_KEYS: Final = (
     "redis_version",
     "uptime_in_seconds",
     "used_memory_human",
@@ -61,7 +61,7 @@ def _docker() -> Docker:
     return Docker(os.environ.get("DOCKER") or "docker")
 
 
-def _say(text: str) -> None:
+def _report(text: str) -> None:
     """Print progress beside the output."""
     print(printable(text), file=sys.stderr)
 
@@ -87,7 +87,7 @@ def secrets(
     try:
         there = _docker().names("secret")
     except DockerFailed as error:
-        _say(f"no swarm was asked which secrets it has: {error}")
+        _report(f"no swarm was asked which secrets it has: {error}")
     new = missing(stack, values, there, renew=renew or ())
     for name in new:
         if name in os.environ:
@@ -159,7 +159,7 @@ def label(
         print_json({"changes": changes, "done": not dry_run, "warnings": warned})
         return
     for line in warned:
-        _say(f"warning: {line}")
+        _report(f"warning: {line}")
     for each in changes:
         words = [f"{key}={value}" for key, value in each.add.items()] + [f"without {key}" for key in each.remove]
         print(f"{each.node}: {', '.join(words)}")
@@ -185,18 +185,18 @@ def doctor(
     needs = needs_of(read_stack(file, values))
     found = nodes(client)
     running = {name.removeprefix(f"{stack}_") for name in service_names(client, stack)}
-    answers: dict[str, HostInfo] | None = None
+    replies: dict[str, HostInfo] | None = None
     if hosts:
         image = f"{values.get('FOG_REGISTRY', '')}fogactors:{values.get('FOG_VERSION', 'latest')}"
         ports = sorted({port for need in needs for port in need.ports})
         try:
-            answers = ask_hosts(client, image, [node.name for node in found if node.ready], ports)
+            replies = ask_hosts(client, image, [node.name for node in found if node.ready], ports)
         except DockerFailed as error:
-            answers = {}
-            _say(f"the hosts could not be asked: {error}")
-    findings = examine(found, needs, answers, running)
+            replies = {}
+            _report(f"the hosts could not be asked: {error}")
+    findings = examine(found, needs, replies, running)
     if not switched_on(values, "FOG_TLS"):
-        findings += plain_pages(needs)
+        findings += unencrypted_management_warning(needs)
     lacking = [name for name in PASSWORDS if name not in values]
     if lacking:
         text = f"{', '.join(lacking)} missing; `make up` adds them, or `make secrets` now"
@@ -206,7 +206,7 @@ def doctor(
         findings += [Finding(level, str(env), text) for text in warnings({name: value})]
     errors = sum(each.level == "error" for each in findings)
     if json:
-        print_json({"ok": not errors, "findings": findings, "nodes": found, "hosts": answers})
+        print_json({"ok": not errors, "findings": findings, "nodes": found, "hosts": replies})
     else:
         for each in findings:
             print_line(f"{each.level}: {each.about}: {each.text}")
@@ -243,7 +243,9 @@ def deploy(
     printed = stacks.deploy(client, wanted)
     if not json:
         print(printed, end="")
-    states = wait_whole(client, stack, list(read.services), wait, _say) if wait else look(client, stack)
+    states = (
+        wait_converged(client, stack, list(read.services), wait, _report) if wait else service_states(client, stack)
+    )
     removed = _prune(client, stack) if wait else []  # a stack that may not be up may be rolled back
     _print_states(states, json=json, more={"secrets_made": wanted.secrets, "removed": removed})
 
@@ -264,7 +266,7 @@ def update(
     client = _docker()
     values = _with_passwords(client, env, stack)
     wanted = stacks.prepare(client, stack, read_stack(file, values), values, certs)
-    states = stacks.update(client, wanted, step, _say)
+    states = stacks.update(client, wanted, step, _report)
     removed = _prune(client, stack)
     _print_states(states, json=json, more={"secrets_made": wanted.secrets, "removed": removed})
 
@@ -278,7 +280,7 @@ def _check_nodes(client: Docker, read: Stack, stack: str) -> None:
         more = f" (and {len(errors) - 1} more; see `make doctor`)" if len(errors) > 1 else ""
         raise ConfigError(f"{errors[0]}{more}; --no-doctor deploys all the same")
     for each in findings:
-        _say(f"{each.level}: {each.about} {each.text}")
+        _report(f"{each.level}: {each.about} {each.text}")
 
 
 def _with_passwords(client: Docker, env: Path, stack: str) -> dict[str, str]:
@@ -287,11 +289,11 @@ def _with_passwords(client: Docker, env: Path, stack: str) -> dict[str, str]:
     new = missing(stack, values, client.names("secret"))
     if new:
         copy = add_values(env, new)
-        _say(f"{env}: {len(new)} passwords were missing and have been added: {', '.join(new)}")
+        _report(f"{env}: {len(new)} passwords were missing and have been added: {', '.join(new)}")
         if copy:
-            _say(f"the old file is {copy}")
+            _report(f"the old file is {copy}")
     for line in warnings(values):
-        _say(line)
+        _report(line)
     return {**values, **new}
 
 
@@ -302,9 +304,9 @@ def _prune(client: Docker, stack: str) -> list[str]:
     except DockerFailed as error:
         removed, problems = [], [str(error)]
     if removed:
-        _say(f"removed, because nothing uses them any more: {', '.join(removed)}")
+        _report(f"removed, because nothing uses them any more: {', '.join(removed)}")
     for each in problems:
-        _say(f"an old secret or config was not removed: {each}")
+        _report(f"an old secret or config was not removed: {each}")
     return removed
 
 
@@ -331,7 +333,7 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
     """Show the stack's services: how many tasks run, where, and what is wrong.
 
     Exits 1 unless all are up."""
-    states = look(_docker(), stack)
+    states = service_states(_docker(), stack)
     if not states:
         raise ConfigError(f"there is no stack {stack!r}; `make up` makes it")
     _print_states(states, json=json)
@@ -357,7 +359,7 @@ def scale(
             raise ConfigError(f"expected SERVICE=N, e.g. fog-node-1=3, got {text!r}")
         wanted[name] = int(number)
     stacks.scale(client, stack, read_stack(file, {}), wanted)
-    states = wait_whole(client, stack, list(wanted), wait, _say) if wait else look(client, stack)
+    states = wait_converged(client, stack, list(wanted), wait, _report) if wait else service_states(client, stack)
     _print_states([state for state in states if state.name in wanted], json=json)
 
 
@@ -395,7 +397,7 @@ def down(
 
     Volumes, and so messages and results, are kept, and so are secrets and labels: `deploy` restores everything except
     the numbers that `scale` set."""
-    removed = stacks.down(_docker(), stack, wait, _say)
+    removed = stacks.down(_docker(), stack, wait, _report)
     if json:
         print_json({"removed": removed})
     else:
@@ -429,14 +431,14 @@ def redis(stack: StackName = "fog", json: Json = False) -> None:
     Run it on the host with Redis."""
     client = _docker()
     container = container_of(client, stack, ["redis"])
-    answer = in_redis(client, container, "PING")
+    reply = in_redis(client, container, "PING")
     info = redis_info(client, container)
-    found = {"ping": answer, **{key: info[key] for key in _REDIS_FACTS if key in info}}
+    found = {"ping": reply, **{key: info[key] for key in _REDIS_INFO_KEYS if key in info}}
     if json:
         print_json(found)
     else:
         print("\n".join(f"{key:<22} {value}" for key, value in found.items()))
-    raise typer.Exit(0 if answer == "PONG" else 1)
+    raise typer.Exit(0 if reply == "PONG" else 1)
 
 
 # -- copies
@@ -479,16 +481,16 @@ def restore(
 
     Redis stops for some seconds, and then has only the copy's data; tasks flow meanwhile. At the broker, missing queues
     and the like are added, and existing ones stay unchanged. Users come from .env, not from the copy."""
-    copy = copies.read_copy(folder)
+    copy = copies.read_manifest(folder)
     if only != "rabbitmq" and not yes:
         raise ConfigError(f"this replaces all data in Redis with those of {copy.made}; confirm with --yes")
     client = _docker()
     done: list[str] = []
     if only != "rabbitmq":
         redis = container_of(client, stack, ["redis"])
-        _say(f"Redis stops, and starts with the data of {copy.made}")
+        _report(f"Redis stops, and starts with the data of {copy.made}")
         copies.restore_redis(client, f"{stack}_redis", redis, folder)
-        wait_whole(client, stack, ["redis"], _REDIS_UP_S, _say)
+        wait_converged(client, stack, ["redis"], _REDIS_UP_S, _report)
         done.append("redis")
     if only != "redis":
         broker = container_of(client, stack, read_stack(file, {}).brokers)

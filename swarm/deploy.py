@@ -17,10 +17,10 @@ from swarm.docker import (
     Docker,
     DockerFailed,
     ServiceState,
-    look,
     replicas_of,
     service_names,
-    wait_whole,
+    service_states,
+    wait_converged,
 )
 from swarm.env import LOGINS, PASSWORDS, PREFIX
 from swarm.inside import BrokerView, broker_view, container_of
@@ -32,7 +32,7 @@ _DEPLOY_S: Final = 300.0
 _NO_HOST: Final = "no suitable node"
 """Docker's words for a task without a host: the host is down, or no host has the label."""
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ def scale(docker: Docker, name: str, stack: Stack, wanted: Mapping[str, int]) ->
     docker.run("service", "scale", "--detach", *(f"{name}_{service}={n}" for service, n in wanted.items()))
 
 
-def down(docker: Docker, name: str, timeout: float, say: Say = lambda _: None) -> bool:
+def down(docker: Docker, name: str, timeout: float, report: Reporter = lambda _: None) -> bool:
     """Remove the stack's services and network, and wait until they and this host's containers are gone, so that the
     stack can be deployed again at once. Volumes, secrets and labels stay.
 
@@ -145,7 +145,7 @@ def down(docker: Docker, name: str, timeout: float, say: Say = lambda _: None) -
                 f"not gone within {timeout:g} s: {shown}; `docker stack rm {name}` once more, or look at them"
             )
         if first:
-            say(f"removing {shown}")
+            report(f"removing {shown}")
         if first and services:
             docker.run("stack", "rm", name, timeout=_DEPLOY_S)
         elif networks and not services:
@@ -158,7 +158,7 @@ def down(docker: Docker, name: str, timeout: float, say: Say = lambda _: None) -
 # -- update
 
 
-def update(docker: Docker, wanted: Deployment, step_s: float, say: Say = lambda _: None) -> list[ServiceState]:
+def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter = lambda _: None) -> list[ServiceState]:
     """Deploy the brokers one by one, then Redis, the executors tier by tier, and all the rest.
 
     A plain `docker stack deploy` changes three brokers at once. They take turns by a lease, but do not wait until all
@@ -182,23 +182,23 @@ def update(docker: Docker, wanted: Deployment, step_s: float, say: Say = lambda 
     # would roll them back to a password that the brokers no longer know. In this order only sentinels are without Redis
     # for a while, which they do not need to serve.
     stack = wanted.stack
-    before = look(docker, wanted.name)
-    brokers = _order(docker, wanted, before, say)
+    before = service_states(docker, wanted.name)
+    brokers = _order(docker, wanted, before, report)
     steps = [*brokers, *stack.stores]
     for number, service in enumerate(steps, 1):
-        say(f"{service} ({number} of {len(brokers)})" if service in brokers else service)
+        report(f"{service} ({number} of {len(brokers)})" if service in brokers else service)
         try:
             deploy(docker, wanted, [service])
-            wait_whole(docker, wanted.name, [service], step_s, say)
+            wait_converged(docker, wanted.name, [service], step_s, report)
             if service in brokers:
-                _wait_cluster(docker, wanted, step_s, say)
+                _wait_cluster(docker, wanted, step_s, report)
         except DockerFailed as error:
             left = ", ".join(steps[number:] or stack.scalable)
             raise DockerFailed(f"{service}: {error}; {left} and all else have not been touched") from error
-    return _update_roles(docker, wanted, step_s, {each.name for each in before if each.running < each.wanted}, say)
+    return _update_roles(docker, wanted, step_s, {each.name for each in before if each.running < each.wanted}, report)
 
 
-def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], say: Say) -> list[str]:
+def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], report: Reporter) -> list[str]:
     """Return the brokers in the order of their updates. Raises `ConfigError` when none may be stopped."""
     brokers = wanted.stack.brokers
     absent = [name for name in brokers if name not in {each.name for each in before}]
@@ -224,7 +224,7 @@ def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], s
             f"{first} does not run, and no host can have it: {state.problem}; bring its host back, or give its place "
             "to another with `make label`"
         )
-    say(f"{first} does not run, so it is the first")
+    report(f"{first} does not run, so it is the first")
     return [first, *(name for name in brokers if name != first)]
 
 
@@ -262,9 +262,9 @@ def _view(docker: Docker, wanted: Deployment) -> BrokerView:
         raise DockerFailed(f"none answers: {error}") from error
 
 
-def _wait_cluster(docker: Docker, wanted: Deployment, timeout: float, say: Say) -> None:
+def _wait_cluster(docker: Docker, wanted: Deployment, timeout: float, report: Reporter) -> None:
     """Wait until the brokers' cluster is whole. Raises `DockerFailed` with what is missing after `timeout` seconds."""
-    deadline, told = time.monotonic() + timeout, ""
+    deadline, reported = time.monotonic() + timeout, ""
     while True:
         asked_at = time.monotonic()
         try:
@@ -275,14 +275,16 @@ def _wait_cluster(docker: Docker, wanted: Deployment, timeout: float, say: Say) 
             return
         if time.monotonic() >= deadline:
             raise DockerFailed(f"the brokers' cluster is not whole after {timeout:g} s: {missing}")
-        if missing != told:
-            say(f"waiting for the cluster: {missing}")
-            told = missing
+        if missing != reported:
+            report(f"waiting for the cluster: {missing}")
+            reported = missing
         # The tools take seconds of processor time, which the restarting broker needs on a busy machine.
         time.sleep(max(3 * docker.poll_s, 2 * (time.monotonic() - asked_at)))
 
 
-def _update_roles(docker: Docker, wanted: Deployment, step_s: float, down: set[str], say: Say) -> list[ServiceState]:
+def _update_roles(
+    docker: Docker, wanted: Deployment, step_s: float, down: set[str], report: Reporter
+) -> list[ServiceState]:
     """Update the executors tier by tier, then all the rest. Raises `DockerFailed` after everything has been tried.
 
     Args:
@@ -292,30 +294,30 @@ def _update_roles(docker: Docker, wanted: Deployment, step_s: float, down: set[s
     late: dict[str, str] = {}
     for tier in wanted.stack.scalable:
         # Not all tiers at once: no task would run while they start.
-        say(tier)
+        report(tier)
         try:
             deploy(docker, wanted, [tier])
             if tier not in down:
-                wait_whole(docker, wanted.name, [tier], step_s, say)
+                wait_converged(docker, wanted.name, [tier], step_s, report)
         except DockerFailed as error:
-            say(f"{tier}: {error}; the others go on")
+            report(f"{tier}: {error}; the others go on")
             late[tier] = str(error)
-    say("all else")
+    report("all else")
     rest = [name for name in wanted.stack.services if name not in late]  # docker would try a late one once more
     waiting = [name for name in wanted.stack.scalable if name in down and name not in late]
     states: list[ServiceState] = []
     try:
         deploy(docker, wanted, rest if late else None)
-        states = wait_whole(docker, wanted.name, [name for name in rest if name not in waiting], step_s, say)
-        _wait_cluster(docker, wanted, step_s, say)
+        states = wait_converged(docker, wanted.name, [name for name in rest if name not in waiting], step_s, report)
+        _wait_cluster(docker, wanted, step_s, report)
     except DockerFailed as error:
         late["all else"] = str(error)
     if waiting and "all else" not in late:
         try:
-            states += wait_whole(docker, wanted.name, waiting, step_s, say)
+            states += wait_converged(docker, wanted.name, waiting, step_s, report)
         except DockerFailed as error:
             late[", ".join(waiting)] = str(error)
     if late:
-        said = [f"{name}: {error}" for name, error in late.items()]
-        raise DockerFailed("; ".join(said if "all else" in late else [*said, "all else was updated"]))
+        output = [f"{name}: {error}" for name, error in late.items()]
+        raise DockerFailed("; ".join(output if "all else" in late else [*output, "all else was updated"]))
     return sorted(states, key=lambda each: each.name)

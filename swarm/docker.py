@@ -212,7 +212,7 @@ def service_names(docker: Docker, stack: str) -> list[str]:
     return sorted(docker.names("service", "--filter", f"label={NAMESPACE}={stack}"))
 
 
-def look(docker: Docker, stack: str) -> list[ServiceState]:
+def service_states(docker: Docker, stack: str) -> list[ServiceState]:
     """Return the state of each service; none when there is no such stack. Raises `DockerFailed`."""
     services = docker.inspect("service", *service_names(docker, stack))
     if not services:
@@ -255,27 +255,27 @@ def replicas_of(service: Mapping[str, Any]) -> int:
     return int(_part(service, "Spec", "Mode", "Replicated").get("Replicas", 1))
 
 
-def wait_whole(
+def wait_converged(
     docker: Docker,
     stack: str,
     names: Collection[str],
     timeout: float,
-    say: Callable[[str], None] = lambda _: None,
+    report: Callable[[str], None] = lambda _: None,
 ) -> list[ServiceState]:
     """Wait until all tasks of these services run, and return the services' states.
 
     Args:
         names: The services, without the stack's name.
         timeout: Seconds.
-        say: Gets a line whenever the list of missing tasks changes.
+        report: Gets a line whenever the list of missing tasks changes.
 
     Raises:
         DockerFailed: Tasks are still missing at the end of the time, or docker has given an update up.
     """
-    deadline, told = time.monotonic() + timeout, ""
+    deadline, reported = time.monotonic() + timeout, ""
     while True:
         try:
-            states = [state for state in look(docker, stack) if state.name in names]
+            states = [state for state in service_states(docker, stack) if state.name in names]
             lacking = [str(state) for state in states if not state.whole]
             lacking += [f"{name} is not there" for name in sorted(set(names) - {state.name for state in states})]
         except DockerFailed as error:  # the managers elect a new leader when a host fails: that passes
@@ -287,7 +287,7 @@ def wait_whole(
             raise DockerFailed(f"an update was given up: {text}; `docker service ps` shows more")
         if time.monotonic() >= deadline:
             raise DockerFailed(f"not up within {timeout:g} s: {text}; `docker service ps` shows more")
-        if text != told:
-            say(f"waiting for {text}")
-            told = text
+        if text != reported:
+            report(f"waiting for {text}")
+            reported = text
         time.sleep(docker.poll_s)

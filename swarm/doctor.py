@@ -67,7 +67,7 @@ def needs_of(stack: Stack) -> list[Need]:
     return found
 
 
-def places_of(need: Need, nodes: Iterable[SwarmNode]) -> list[SwarmNode]:
+def eligible_nodes(need: Need, nodes: Iterable[SwarmNode]) -> list[SwarmNode]:
     """Return the nodes that meet the constraints, also those that are not ready."""
     return [node for node in nodes if all(_meets(each, node) for each in need.constraints)]
 
@@ -94,11 +94,11 @@ def examine(
     """
     found = [*_managers(nodes), *_engines(nodes), *_placement(nodes, needs), *_size(nodes, needs)]
     if hosts is not None:
-        found += [*_disks(nodes, hosts), *_ports(nodes, needs, hosts, running), *_patience(nodes, hosts)]
+        found += [*_disks(nodes, hosts), *_ports(nodes, needs, hosts, running), *_tcp_retries(nodes, hosts)]
     return sorted(found, key=lambda each: each.level != "error")
 
 
-def plain_pages(needs: Iterable[Need]) -> list[Finding]:
+def unencrypted_management_warning(needs: Iterable[Need]) -> list[Finding]:
     """Return a warning when other hosts can open the brokers' management pages. For a stack without TLS."""
     brokers = [need for need in needs if need.broker and need.ports]
     if not brokers:
@@ -139,7 +139,7 @@ def _engines(nodes: Sequence[SwarmNode]) -> Iterator[Finding]:
 def _placement(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding]:
     brokers: dict[str, list[str]] = {}
     for need in needs:
-        places = places_of(need, nodes)
+        places = eligible_nodes(need, nodes)
         if not places:
             wanted = " and ".join(need.constraints)
             yield Finding("error", need.service, f"has no host: none is {wanted}; `make label` sets the labels")
@@ -160,7 +160,7 @@ def _size(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding
     """Check for 2 cores and 4 GB on hosts of brokers, 1 core and 2 GB on others, and for the sum of all memory
     limits."""
     for node in nodes:
-        here = [need for need in needs if node in places_of(need, nodes)]
+        here = [need for need in needs if node in eligible_nodes(need, nodes)]
         if not here:
             continue
         cores, memory_mb = (2, 4096) if any(need.broker for need in here) else (1, 2048)
@@ -173,12 +173,12 @@ def _size(nodes: Sequence[SwarmNode], needs: Sequence[Need]) -> Iterator[Finding
 
 def _disks(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
     for node in nodes:
-        facts = hosts.get(node.name)
-        if facts is None:
+        info = hosts.get(node.name)
+        if info is None:
             if node.ready:
                 yield Finding("warning", node.name, "did not say how much disk it has and which ports are free")
-        elif facts.disk_free_mb < DISK_MB:
-            yield Finding("error", node.name, f"has {facts.disk_free_mb} MiB of disk free; {DISK_MB} are needed")
+        elif info.disk_free_mb < DISK_MB:
+            yield Finding("error", node.name, f"has {info.disk_free_mb} MiB of disk free; {DISK_MB} are needed")
 
 
 def _ports(
@@ -187,16 +187,16 @@ def _ports(
     for need in needs:
         if need.service in running:
             continue
-        for node in places_of(need, nodes):
-            facts = hosts.get(node.name)
+        for node in eligible_nodes(need, nodes):
+            info = hosts.get(node.name)
             for port in need.ports:
-                if facts is not None and port in facts.taken:
+                if info is not None and port in info.taken:
                     text = f"port {port}, which {need.service} publishes, is taken by something else"
                     yield Finding("error" if need.pinned else "warning", node.name, text)
 
 
-def _patience(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
-    late = [node.name for node in nodes if (facts := hosts.get(node.name)) and (facts.tcp_retries2 or 0) > RETRIES]
+def _tcp_retries(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
+    late = [node.name for node in nodes if (info := hosts.get(node.name)) and (info.tcp_retries2 or 0) > RETRIES]
     if late:
         text = "keeps connections to a host that lost power for minutes, and finds it late when it is back; `sysctl -w "
         yield Finding("warning", ", ".join(late), f"{text}net.ipv4.tcp_retries2=5`, and a file in /etc/sysctl.d")

@@ -64,7 +64,7 @@ def ask_hosts(
         found: dict[str, HostInfo] = {}
         while time.monotonic() < deadline:
             with suppress(DockerFailed):  # there are no logs yet, or the host that has them is down
-                found = _answers(docker.run("service", "logs", "--raw", name))
+                found = _parse_replies(docker.run("service", "logs", "--raw", name))
             if found.keys() >= set(hosts) or _has_failed(docker, name):
                 break
             time.sleep(_POLL_S)
@@ -74,13 +74,13 @@ def ask_hosts(
             docker.run("service", "rm", name)
 
 
-def _answers(text: str) -> dict[str, HostInfo]:
+def _parse_replies(text: str) -> dict[str, HostInfo]:
     found: dict[str, HostInfo] = {}
     for line in text.splitlines():
         with suppress(ValueError, KeyError, TypeError):  # other programs may write to the log, too
-            answer: dict[str, Any] = json.loads(line)
-            found[answer["host"]] = HostInfo(
-                int(answer["disk_free_mb"]), tuple(answer["taken"]), answer.get("tcp_retries2")
+            reply: dict[str, Any] = json.loads(line)
+            found[reply["host"]] = HostInfo(
+                int(reply["disk_free_mb"]), tuple(reply["taken"]), reply.get("tcp_retries2")
             )
     return found
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def _facts(ports: Iterable[int]) -> dict[str, object]:
+def _host_info(ports: Iterable[int]) -> dict[str, object]:
     retries: int | None = None
     with suppress(OSError, ValueError):
         retries = int(Path("/proc/sys/net/ipv4/tcp_retries2").read_text(encoding="ascii"))
@@ -39,4 +39,4 @@ def _is_taken(port: int) -> bool:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(json.dumps(_facts(int(word) for word in sys.argv[1:])) + "\n")
+    sys.stdout.write(json.dumps(_host_info(int(word) for word in sys.argv[1:])) + "\n")

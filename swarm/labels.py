@@ -14,7 +14,7 @@ from fogactors.errors import ConfigError
 from swarm.docker import Docker, SwarmNode
 
 MASTER: Final = "manager-master"
-PLACES: Final[Mapping[str, Mapping[str, str]]] = {
+PLACEMENTS: Final[Mapping[str, Mapping[str, str]]] = {
     MASTER: {MASTER: "true"},
     "manager-rep1": {"manager-rep1": "true"},
     "manager-rep2": {"manager-rep2": "true"},
@@ -61,7 +61,7 @@ def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, Sw
     chosen = {place: _named(name, found) for place, name in asked.items()}
     # A node that gets a new place loses its other places of the same kind.
     new = {(_is_manager(place), node.id) for place, node in chosen.items() if place not in node.labels}
-    for place in [place for place in PLACES if place not in asked]:
+    for place in [place for place in PLACEMENTS if place not in asked]:
         holders = [node for node in found if place in node.labels and (_is_manager(place), node.id) not in new]
         if len(holders) > 1 and len({node.name for node in holders}) == 1:
             holders = [node for node in holders if node.ready] or holders
@@ -75,17 +75,17 @@ def choose(found: Sequence[SwarmNode], asked: Mapping[str, str]) -> dict[str, Sw
         if _is_manager(place) and not node.manager:
             text = f"{place} must be a manager, and {_called(node, found)} is none"
             raise ConfigError(f"{text}: `docker node promote {_word(node, found)}`")
-    for place in PLACES:
+    for place in PLACEMENTS:
         if place not in chosen:
             chosen[place] = _free(place, found, chosen)
     if chosen["worker1"].id == chosen["worker2"].id:
         raise ConfigError(f"worker1 and worker2 must be two nodes, and both are {_called(chosen['worker1'], found)}")
-    return {place: chosen[place] for place in PLACES}
+    return {place: chosen[place] for place in PLACEMENTS}
 
 
 def plan_labels(found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode]) -> list[Change]:
     """Return the changes that give each place its node."""
-    return [change for place in PLACES for change in _changes(place, chosen, found)]
+    return [change for place in PLACEMENTS for change in _changes(place, chosen, found)]
 
 
 def consequences(
@@ -99,9 +99,9 @@ def consequences(
     moves = {place: old for place in BROKERS if (old := _old(place, chosen[place], found)) is not None}
     if running:
         _check(moves, chosen, found)
-    said = [_of_move(place, old, chosen[place], found, stack) for place, old in moves.items()]
-    return [text for text in said if text] + [
-        f"{place} is on {_called(node, found)}, which {_NO_TASKS}; {_way_out(place, node, found)}"
+    output = [_of_move(place, old, chosen[place], found, stack) for place, old in moves.items()]
+    return [text for text in output if text] + [
+        f"{place} is on {_called(node, found)}, which {_NO_TASKS}; {_remedy(place, node, found)}"
         for place, node in chosen.items()
         if not node.ready
     ]
@@ -109,19 +109,21 @@ def consequences(
 
 def _old(place: str, new: SwarmNode, found: Sequence[SwarmNode]) -> SwarmNode | None:
     """Return the node that a place's broker leaves; None: it does not move."""
-    held = [node for node in found if node.labels.get(place) == PLACES[place][place]]
+    held = [node for node in found if node.labels.get(place) == PLACEMENTS[place][place]]
     return held[0] if held and new.id not in {node.id for node in held} else None
 
 
 def _check(moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]) -> None:
     places = list(moves)
     ways = [f"from {_called(old, found)} to {_called(chosen[place], found)}" for place, old in moves.items()]
-    away = _away(moves, chosen, found)
+    unavailable = _unavailable_broker(moves, chosen, found)
     if len(moves) > 1:
         more = [f" and {place} {way}" for place, way in zip(places[1:], ways[1:], strict=True)]
         problem = f"{places[0]} would go {ways[0]}{''.join(more)} at once"
-    elif away and any(old.ready for old in moves.values()):  # moving only a broker that is down loses nothing more
-        problem = f"{places[0]} would go {ways[0]} while {away}"
+    elif unavailable and any(
+        old.ready for old in moves.values()
+    ):  # moving only a broker that is down loses nothing more
+        problem = f"{places[0]} would go {ways[0]} while {unavailable}"
     else:
         return
     raise ConfigError(
@@ -130,13 +132,15 @@ def _check(moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], foun
     )
 
 
-def _away(moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]) -> str:
+def _unavailable_broker(
+    moves: Mapping[str, SwarmNode], chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]
+) -> str:
     """Describe a broker that does not move and is down, as far as its node shows; empty: there is none."""
     for place in BROKERS:
         node = chosen[place]
         if place not in moves and not node.ready:
             return f"{place} is on {_called(node, found)}, which takes no tasks"
-        if place not in moves and node.labels.get(place) != PLACES[place][place]:
+        if place not in moves and node.labels.get(place) != PLACEMENTS[place][place]:
             return f"{place} has only now got {_called(node, found)}"
     return ""
 
@@ -154,7 +158,7 @@ def _of_move(place: str, old: SwarmNode, new: SwarmNode, found: Sequence[SwarmNo
     return text + (redis if place == MASTER else "")
 
 
-def _way_out(place: str, node: SwarmNode, found: Sequence[SwarmNode]) -> str:
+def _remedy(place: str, node: SwarmNode, found: Sequence[SwarmNode]) -> str:
     others = [each for each in found if each.name == node.name and each.ready]
     if others:
         return f"--{place} {others[0].id} gives it to the other {node.name}"
@@ -202,7 +206,7 @@ def _free(place: str, found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode
 
 
 def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]) -> list[Change]:
-    node, wanted = chosen[place], PLACES[place]
+    node, wanted = chosen[place], PLACEMENTS[place]
     changes: list[Change] = []
     for other in found:
         # The label `fog` of nodes without a place is kept: the operator may add machines to a tier.
@@ -214,7 +218,7 @@ def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmN
 
 
 def _held(key: str, node: SwarmNode, chosen: Mapping[str, SwarmNode]) -> bool:
-    return any(each.id == node.id and key in PLACES[place] for place, each in chosen.items())
+    return any(each.id == node.id and key in PLACEMENTS[place] for place, each in chosen.items())
 
 
 def apply_labels(docker: Docker, changes: Sequence[Change]) -> None:

@@ -199,7 +199,7 @@ async def test_a_full_disk_is_an_error_for_publishers_and_passes(tmp_path):
         await before.ack()
         connection.execute("PRAGMA max_page_count = 100000")
         with anyio.fail_after(10):
-            while life.journal.trouble:  # noqa: ASYNC110
+            while life.journal.last_error:  # noqa: ASYNC110
                 await anyio.sleep(0.05)
         await life.bus.publish("x", "k", Message(b"after"))
     async with Life(tmp_path) as life:

@@ -15,7 +15,7 @@ from fogactors.store.client import _broker_key
 from fogactors.store.types import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.wire.topology import fog_topology
 from swarm.env import LOGINS, PASSWORDS
-from swarm.labels import PLACES
+from swarm.labels import PLACEMENTS
 
 ROOT = Path(__file__).parent.parent
 
@@ -33,7 +33,7 @@ def test_scheduler_names_exist():
     actual = {
         "Services": stack["services"],
         "Network": stack["networks"],
-        "Node labels": [label for labels in PLACES.values() for label in labels],
+        "Node labels": [label for labels in PLACEMENTS.values() for label in labels],
         "Published ports": [
             str(port["published"]) for each in stack["services"].values() for port in each.get("ports", ())
         ],

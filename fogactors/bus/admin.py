@@ -20,7 +20,7 @@ import anyio
 from aio_pika import exceptions
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange
 
-from fogactors.bus.amqp.bus import CLOSE_S, DECLARE_S
+from fogactors.bus.amqp.bus import CLOSE_S, DECLARE_TIMEOUT_S
 from fogactors.bus.amqp.connection import CloseReason, describe
 from fogactors.bus.amqp.login import connect_any, login_error, login_mechanism, socket_error, tls_context
 from fogactors.bus.base import Message, fits_property
@@ -64,7 +64,7 @@ class BrokerAdmin:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, url: str, name: str, *, connect_timeout: float = 10.0, timeout: float = DECLARE_S
+        cls, url: str, name: str, *, connect_timeout: float = 10.0, timeout: float = DECLARE_TIMEOUT_S
     ) -> AsyncGenerator[Self]:
         """Connect to one of the hosts in a broker URL.
 

@@ -19,7 +19,7 @@ RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
 """Faster than other restarts: an attempt on a closed port is cheap, and a long delay would extend the outage."""
 
 OPEN_TIMEOUT_S: Final = 10.0
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """How often it looks for an alarm."""
 
 
@@ -35,9 +35,9 @@ class BusBlocked(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class LinkState:
-    """`trouble`: why there is no connection; empty while there is one. It outlives the incarnations of a link."""
+    """`error`: why there is no connection; empty while there is one. It outlives the incarnations of a link."""
 
-    trouble: str = "not tried yet"
+    error: str = "not tried yet"
 
 
 def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> ChildSpec:
@@ -65,9 +65,9 @@ class BusLink(Actor[Any]):
         try:
             await self._bus.open(timeout=OPEN_TIMEOUT_S)
         except BusError as error:
-            self._state.trouble = str(error)
+            self._state.error = str(error)
             raise
-        self._state.trouble = ""
+        self._state.error = ""
 
     async def run(self) -> None:
         reason = ""
@@ -83,7 +83,7 @@ class BusLink(Actor[Any]):
             await self.ctx.wait_stop()
             tasks.cancel_scope.cancel()
         if reason:
-            self._state.trouble = f"the connection was lost: {reason}"
+            self._state.error = f"the connection was lost: {reason}"
             raise BusUnavailable(f"{self.ctx.path}: the connection to the broker was lost: {reason}")
         raise StopRequested
 
@@ -93,13 +93,13 @@ class BusLink(Actor[Any]):
             while True:
                 if self._bus.is_blocked != blocked:
                     blocked = not blocked
-                    self._tell(blocked)
-                await anyio.sleep(LOOK_S)
+                    self._emit_blocked(blocked)
+                await anyio.sleep(POLL_S)
         finally:
             if blocked:  # what the next connection finds is told then
-                self._tell(False)
+                self._emit_blocked(False)
 
-    def _tell(self, blocked: bool) -> None:
+    def _emit_blocked(self, blocked: bool) -> None:
         self.ctx.emit(BusBlocked(at=datetime.now(UTC), path=self.ctx.path, blocked=blocked))
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002

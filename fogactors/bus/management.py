@@ -36,12 +36,12 @@ class Difference:
     """The foreign policy or operator policy that causes it."""
 
     @property
-    def fact(self) -> str:
+    def summary(self) -> str:
         """Return the difference in words, without what to do."""
         return f"{self.what}: wanted {self.wanted}, found {self.found}"
 
     def __str__(self) -> str:
-        return self.fact + (f"; {self.todo}" if self.todo else "")
+        return self.summary + (f"; {self.todo}" if self.todo else "")
 
 
 class Management:
@@ -61,7 +61,7 @@ class Management:
         """Raises `ConfigError` for what is no URL of it."""
         base, user, password = _parsed(url)
         # trust_env off: a proxy for the world outside is not the way to our own broker.
-        login, trusted = httpx2.BasicAuth(user, password), _trusted(url)
+        login, trusted = httpx2.BasicAuth(user, password), _tls_verify(url)
         async with httpx2.AsyncClient(
             base_url=base, auth=login, timeout=TIMEOUT_S, trust_env=False, verify=trusted
         ) as client:
@@ -106,9 +106,9 @@ class Management:
             found.extend(_policy_differences(queue, policies))
         for family in topology.families:
             found.extend(_policy_differences(family.queue, policies))
-        for name, there in queues.items():
+        for name, actual in queues.items():
             if (queue := _wanted(topology, name)) is not None:
-                found.extend(_operator_differences(queue, there, policies))
+                found.extend(_operator_differences(queue, actual, policies))
         bound = {(each["source"], each["routing_key"], each["destination"]) for each in await self._list("bindings")}
         for binding in topology.bindings:
             if (binding.exchange, binding.key, binding.queue) not in bound:
@@ -152,21 +152,21 @@ class Management:
     async def _call(self, method: str, path: str, *, json: Any = None, needs: str = "") -> Any:
         where = str(self)
         try:
-            answer = await self._client.request(method, path, json=json)
+            response = await self._client.request(method, path, json=json)
         except httpx2.HTTPError as error:
-            why = f"{type(error).__name__} {error}".strip()
-            if "CERTIFICATE_VERIFY_FAILED" in why:
-                raise AccessRefused(f"{where} shows a certificate that is not trusted: {why}") from error
-            raise BusUnavailable(f"{where} cannot be reached: {why}; is [bus] management_url right?") from error
-        text = answer.text.strip()[:200]
-        if answer.status_code == 404 and method == "GET":
+            reason = f"{type(error).__name__} {error}".strip()
+            if "CERTIFICATE_VERIFY_FAILED" in reason:
+                raise AccessRefused(f"{where} shows a certificate that is not trusted: {reason}") from error
+            raise BusUnavailable(f"{where} cannot be reached: {reason}; is [bus] management_url right?") from error
+        text = response.text.strip()[:200]
+        if response.status_code == 404 and method == "GET":
             raise AccessRefused(f"{where} knows no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
-        if 400 <= answer.status_code < 500:
+        if 400 <= response.status_code < 500:
             needs = needs or ("a right password and the tag management" if method == "GET" else "the tag policymaker")
             raise AccessRefused(f"{where} refuses user {self._user!r} {method} {path}, which needs {needs}: {text}")
-        if answer.status_code >= 500:
-            raise BusUnavailable(f"{where} answered {answer.status_code} to {method} {path}: {text}")
-        return answer.json() if answer.content else None
+        if response.status_code >= 500:
+            raise BusUnavailable(f"{where} answered {response.status_code} to {method} {path}: {text}")
+        return response.json() if response.content else None
 
 
 def _parsed(url: str) -> tuple[str, str, str]:
@@ -182,7 +182,7 @@ def _parsed(url: str) -> tuple[str, str, str]:
     return f"{parts.scheme}://{host}:{port}", unquote(parts.username or "guest"), unquote(parts.password or "guest")
 
 
-def _trusted(url: str) -> ssl.SSLContext | bool:
+def _tls_verify(url: str) -> ssl.SSLContext | bool:
     """Return what httpx2 takes as `verify`. Raises `ConfigError` for a file that cannot be used."""
     parts = urlsplit(url)
     options = dict(parse_qsl(parts.query))
@@ -197,18 +197,18 @@ def _trusted(url: str) -> ssl.SSLContext | bool:
     return context
 
 
-def _entity_differences(what: str, name: str, kind: str, there: dict[str, Any] | None) -> Iterator[Difference]:
+def _entity_differences(what: str, name: str, kind: str, actual: dict[str, Any] | None) -> Iterator[Difference]:
     """Of a queue or an exchange: what a broker never changes, but refuses a declare for."""
-    if there is None:
+    if actual is None:
         yield Difference(f"{what} {name}", kind, "none")
         return
-    if there["type"] != kind:
-        yield Difference(f"{what} {name}", kind, there["type"], REPLACE, fatal=True)
+    if actual["type"] != kind:
+        yield Difference(f"{what} {name}", kind, actual["type"], REPLACE, fatal=True)
         return
     for key, wanted in (("durable", True), ("auto_delete", False), ("internal", False), ("exclusive", False)):
-        if there.get(key, wanted) != wanted:
-            yield Difference(f"{what} {name} {key}", str(wanted).lower(), str(there[key]).lower(), REPLACE, fatal=True)
-    for key, value in sorted(there["arguments"].items()):
+        if actual.get(key, wanted) != wanted:
+            yield Difference(f"{what} {name} {key}", str(wanted).lower(), str(actual[key]).lower(), REPLACE, fatal=True)
+    for key, value in sorted(actual["arguments"].items()):
         if key != "x-queue-type":
             yield Difference(f"{what} {name} argument {key}", "none", str(value), REPLACE, fatal=True)
 
@@ -220,10 +220,10 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
         if wanted:
             yield Difference(f"policy {name}", ", ".join(f"{key} {value}" for key, value in wanted.items()), "none")
         return
-    there: dict[str, Any] = ours["definition"]
-    for key in sorted(wanted.keys() | there.keys()):
-        if wanted.get(key) != there.get(key):
-            yield Difference(f"policy {name} {key}", _shown(wanted.get(key)), _shown(there.get(key)))
+    actual: dict[str, Any] = ours["definition"]
+    for key in sorted(wanted.keys() | actual.keys()):
+        if wanted.get(key) != actual.get(key):
+            yield Difference(f"policy {name} {key}", _format(wanted.get(key)), _format(actual.get(key)))
     # Only one policy applies to a queue: one of somebody else's with a higher priority takes all of our limits away.
     in_force = max(
         (each for each in policies if _applies(each, queue)),
@@ -245,19 +245,19 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
     return Queue(name, policy=max(families, key=lambda family: len(family.prefix)).policy)
 
 
-def _operator_differences(queue: Queue, there: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield the limits of a queue, `there` as the broker lists it, that an operator policy lowers or adds to ours."""
-    if not there.get("operator_policy"):
+def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
+    """Yield the limits of a queue, `actual` as the broker lists it, that an operator policy lowers or adds to ours."""
+    if not actual.get("operator_policy"):
         return
-    wanted, in_force = policy_definition(queue), there["effective_policy_definition"]
-    todo = f"the operator policy {there['operator_policy']} says so: ask the broker's administrator to change it"
+    wanted, in_force = policy_definition(queue), actual["effective_policy_definition"]
+    todo = f"the operator policy {actual['operator_policy']} says so: ask the broker's administrator to change it"
     # The operator policy is not the cause of a value that the queue's ordinary policy has, too.
-    ordinary = next((each["definition"] for each in policies if each["name"] == there.get("policy")), wanted)
+    ordinary = next((each["definition"] for each in policies if each["name"] == actual.get("policy")), wanted)
     for key in sorted(in_force):
         if in_force[key] not in (wanted.get(key), ordinary.get(key)):
             what = f"{key} in force for queue {queue.name}"
             yield Difference(
-                what, _shown(wanted.get(key)), _shown(in_force[key]), todo, policy=there["operator_policy"]
+                what, _format(wanted.get(key)), _format(in_force[key]), todo, policy=actual["operator_policy"]
             )
 
 
@@ -269,5 +269,5 @@ def _applies(policy: dict[str, Any], queue: Queue) -> bool:
         return False
 
 
-def _shown(value: Any) -> str:
+def _format(value: Any) -> str:
     return "none" if value is None else str(value)

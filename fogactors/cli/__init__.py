@@ -61,8 +61,8 @@ class _LazyGroup(TyperGroup):
         return self.commands.get(cmd_name)
 
 
-def _load(name: str, place: str) -> TyperCommand | TyperGroup:
-    module, _, attribute = place.partition(":")
+def _load(name: str, target: str) -> TyperCommand | TyperGroup:
+    module, _, attribute = target.partition(":")
     found = getattr(import_module(f"{__name__}.{module}"), attribute)
     if isinstance(found, typer.Typer):
         group = get_group(found)

@@ -21,7 +21,7 @@ from fogactors.roles import ROLES, UP, up_tree
 from fogactors.runtime.connect import connect, tiers_of
 from fogactors.runtime.program import role_context
 from fogactors.service.service import find_service
-from fogactors.tasks.commands import ANSWER_S
+from fogactors.tasks.commands import COMMAND_WAIT_S
 from fogactors.text import printable
 
 EXIT_CONFIG = 2
@@ -75,7 +75,7 @@ async def tree(
     role: Annotated[str | None, typer.Argument(metavar="[ROLE]", help="Only this role's trees.")] = None,
     live: Annotated[bool, typer.Option("--live", help="Ask the running processes for state and restarts.")] = False,
     node: NodeOption = None,
-    wait: WaitOption = ANSWER_S,
+    wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> int:
     """Print the supervision tree: strategies, restarts and time limits, or the live state."""

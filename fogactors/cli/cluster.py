@@ -15,15 +15,15 @@ from fogactors.cli.common import in_loop, load_settings
 from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.data import DataDir
-from fogactors.cluster.look import look_at
-from fogactors.cluster.plan import View, why_not_recover
+from fogactors.cluster.look import inspect_peers
+from fogactors.cluster.plan import View, recovery_blocker
 from fogactors.cluster.server import environment
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, StoreError
 from fogactors.roles.sentinel.former import blank_lease
 from fogactors.runtime.connect import connect
 
-EXIT_REFUSED: Final = 1
+EXIT_REJECTED: Final = 1
 DONE_S: Final = 600.0
 
 cluster = typer.Typer(no_args_is_help=True, help="Recover the broker cluster.")
@@ -54,21 +54,21 @@ async def recover(
         raise ConfigError(
             "[cluster] nodes does not name this node; run this in the container of the broker that is left"
         )
-    given_up = frozenset(node_name(each) for each in lost or ())
-    if unknown := sorted(given_up - {*config.peers}):
+    abandoned = frozenset(node_name(each) for each in lost or ())
+    if unknown := sorted(abandoned - {*config.peers}):
         raise ConfigError(f"--lost {unknown[0]}: expected one of {', '.join(config.peers)}")
     data = DataDir(Path(config.data_dir), config.node)
-    view = await _look(settings, config, data, given_up)
-    why = why_not_recover(view)
-    if why:
-        print(f"fogactors: cannot recover: {why}", file=sys.stderr)
-        return EXIT_REFUSED
+    view = await _read_view(settings, config, data, abandoned)
+    reason = recovery_blocker(view)
+    if reason:
+        print(f"fogactors: cannot recover: {reason}", file=sys.stderr)
+        return EXIT_REJECTED
     others = ", ".join(config.peers)
     print(f"{config.node} becomes a cluster of its own with the data that it has; {others} join it as blank nodes.")
     print("Messages that only they had are lost, and so are those that were confirmed before they reached this node.")
     if not yes and not typer.confirm("Recover?"):
-        return EXIT_REFUSED
-    data.mark("recover", *sorted(given_up))
+        return EXIT_REJECTED
+    data.mark("recover", *sorted(abandoned))
     with anyio.move_on_after(DONE_S):
         while data.marked("recover"):  # noqa: ASYNC110 - the sentinel is another process
             await anyio.sleep(1.0)
@@ -78,17 +78,17 @@ async def recover(
         f"fogactors: not recovered within {DONE_S:g} s; the sentinel of {config.node} goes on with it, see its log",
         file=sys.stderr,
     )
-    return EXIT_REFUSED
+    return EXIT_REJECTED
 
 
-async def _look(settings: Settings, config: ClusterConfig, data: DataDir, given_up: frozenset[str]) -> View:
-    """Return the cluster's state for `why_not_recover`. The sentinel checks it again before it acts."""
+async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, abandoned: frozenset[str]) -> View:
+    """Return the cluster's state for `recovery_blocker`. The sentinel checks it again before it acts."""
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
     try:
         members = (await ctl.status()).members
     except CtlFailed:  # without a majority it may not answer
         members = frozenset[str]()
-    peers = await look_at(ctl, config.peers, config.epmd_port)
+    peers = await inspect_peers(ctl, config.peers, config.epmd_port)
     try:
         async with connect(settings, "recover") as clients:
             store = await clients.open_store()
@@ -100,6 +100,6 @@ async def _look(settings: Settings, config: ClusterConfig, data: DataDir, given_
         nodes=config.nodes,
         data=data.state(),
         members=members,
-        peers=tuple(replace(peer, blank=peer.reach != "up" and peer.name in blank) for peer in peers),
-        given_up=given_up,
+        peers=tuple(replace(peer, blank=peer.reachability != "up" and peer.name in blank) for peer in peers),
+        abandoned=abandoned,
     )

@@ -154,7 +154,7 @@ def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]
 def output_file(out: Path) -> Generator[Callable[[bytes], None]]:
     """Open the file of `--out` and provide a function that writes a line. Both raise `ConfigError`."""
 
-    def refused(error: OSError) -> ConfigError:
+    def write_error(error: OSError) -> ConfigError:
         return ConfigError(f"--out {out} cannot be written: {error.strerror or error}")
 
     def write(line: bytes) -> None:
@@ -162,13 +162,13 @@ def output_file(out: Path) -> Generator[Callable[[bytes], None]]:
             if file.write(line + b"\n") != len(line) + 1:
                 raise OSError("the disk is full")
         except OSError as error:
-            raise refused(error) from error
+            raise write_error(error) from error
 
     try:
         # Unbuffered, so that other programs can follow the file, and closing it cannot fail.
         file = out.open("wb", buffering=0)
     except OSError as error:
-        raise refused(error) from error
+        raise write_error(error) from error
     with file:
         yield write
 
@@ -178,7 +178,7 @@ def print_line(text: str) -> None:
     print(printable(text))
 
 
-def say(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Print a message to standard error."""
     print(f"fogactors: {printable(text)}", file=sys.stderr)
 

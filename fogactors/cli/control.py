@@ -11,17 +11,17 @@ from typing import Annotated, Final
 import anyio
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.runtime.connect import connect
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
-from fogactors.tasks.commands import ANSWER_S, CommandClient
+from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 
-EXIT_NOBODY: Final = 1
+EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
-AT_ONCE: Final = 100
+CONCURRENCY: Final = 100
 """Tasks that are cancelled at the same time; each may wait a second for its executor."""
 
 NodeOption = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Only the roles of this node.")]
@@ -36,7 +36,9 @@ QueueOption = Annotated[
 WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", help="How long to collect answers.")]
 
 
-def ping(node: NodeOption = None, role: RoleOption = None, wait: WaitOption = ANSWER_S, json: Json = False) -> None:
+def ping(
+    node: NodeOption = None, role: RoleOption = None, wait: WaitOption = COMMAND_WAIT_S, json: Json = False
+) -> None:
     """List the roles that answer.
 
     Exits 1 when none does."""
@@ -47,7 +49,7 @@ def pause(
     node: NodeOption = None,
     role: RoleOption = None,
     queue: QueueOption = None,
-    wait: WaitOption = ANSWER_S,
+    wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
     """Pause executors, or queues: running tasks finish, and no others start.
@@ -62,7 +64,7 @@ def resume(
     node: NodeOption = None,
     role: RoleOption = None,
     queue: QueueOption = None,
-    wait: WaitOption = ANSWER_S,
+    wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
     """Resume paused executors, or queues."""
@@ -96,7 +98,7 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
 def drain(
     node: Annotated[str, typer.Argument(metavar="NODE", help="The node whose processes are to end.")],
     role: RoleOption = None,
-    wait: WaitOption = ANSWER_S,
+    wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
     """Drain the processes of a node and end them with exit code 0, as SIGTERM does."""
@@ -107,7 +109,7 @@ def drain(
 async def _command(command: Command, node: str | None, role: str | None, wait: float, json: bool) -> int:
     replies = await ask_roles(command, node, role, wait)
     print_replies(replies, json=json)
-    return 0 if replies else EXIT_NOBODY
+    return 0 if replies else EXIT_NO_PROCESSES
 
 
 async def ask_roles(command: Command, node: str | None, role: str | None, wait_s: float) -> list[ControlReply]:
@@ -122,7 +124,7 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
         print_json(replies)
         return
     if not replies:
-        say("nobody answered; do the roles run on this broker?")
+        print_stderr("nobody answered; do the roles run on this broker?")
         return
     table = PlainTable("node", "role", "answer")
     for reply in replies:
@@ -152,7 +154,7 @@ async def cancel(
     Exits 1 when one had ended already, or cannot be cancelled."""
     found: dict[str, Cancellation] = {}
     errors: list[Exception] = []
-    limit = anyio.CapacityLimiter(AT_ONCE)
+    limit = anyio.CapacityLimiter(CONCURRENCY)
 
     async def cancel_one(tracker: Tracker, id_: str) -> None:
         async with limit:
@@ -171,7 +173,7 @@ async def cancel(
         for each in results:
             print_line(_cancelled(each))
     for error in errors[:-1]:
-        say(str(error))
+        print_stderr(str(error))
     if errors:
         raise errors[-1]  # printed like any error, and gives the exit code
     return 0 if all(each.state == "cancelled" for each in results) else EXIT_NOT_CANCELLED

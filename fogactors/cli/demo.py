@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.text import Text
 
-from fogactors.cli.common import Json, checked_settings, output_file, print_json, say, state
+from fogactors.cli.common import Json, checked_settings, output_file, print_json, print_stderr, state
 from fogactors.cli.common import run as run_main
 from fogactors.config.settings import Settings
 from fogactors.core import Events
@@ -138,7 +138,7 @@ async def _demo(
         _print_report(make_console(), ledger, figures, tiers)
     if missing:
         what = f"{missing} of {ledger.expected} tasks were"
-        say(f"stopped; {what} not run" if stopped else f"{what} lost")
+        print_stderr(f"stopped; {what} not run" if stopped else f"{what} lost")
     return stopping.code or (EXIT_LOST if missing else 0)
 
 
@@ -243,9 +243,9 @@ def _print_failures(console: Console, ledger: Ledger) -> None:
     if not ledger.failures:
         return
     for row in ledger.failures:
-        why = f"{row.error.type}: {row.error.message}" if row.error is not None else row.state
+        reason = f"{row.error.type}: {row.error.message}" if row.error is not None else row.state
         line = Text(f"{row.state}: ", style="yellow")
-        line.append(printable(f"{row.kind} of {row.path}: {why.partition(chr(10))[0]}"), style="default")
+        line.append(printable(f"{row.kind} of {row.path}: {reason.partition(chr(10))[0]}"), style="default")
         console.print(line, soft_wrap=True)
     rest = ledger.failed - len(ledger.failures)
     if rest:

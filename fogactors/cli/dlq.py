@@ -27,13 +27,13 @@ from fogactors.cli.common import (
     output_file,
     print_json,
     print_line,
+    print_stderr,
     remote_settings,
-    say,
     state,
     task_arguments,
 )
 from fogactors.cli.common import run as run_main
-from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, as_json, print_letter
+from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, as_json, print_dead_letter
 from fogactors.config.settings import Settings
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError
 from fogactors.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
@@ -98,12 +98,14 @@ async def list_(
         store = await clients.open_store()
         found = await _print_found(store, chosen, json)
         if not found and not json:
-            say("no dead letters here")
+            print_stderr("no dead letters here")
         try:
             with anyio.fail_after(LAG_S):
                 await _warn_of_lag(Operator(await clients.open_bus(), store))
         except (BusError, TimeoutError) as error:  # the list is printed, but may lack the newest letters
-            say(f"cannot ask the broker whether dlq-reaper brings this list up to date: {str(error) or 'no answer'}")
+            print_stderr(
+                f"cannot ask the broker whether dlq-reaper brings this list up to date: {str(error) or 'no answer'}"
+            )
     return 0
 
 
@@ -127,7 +129,7 @@ async def show(
         except DeadLetterMissing as error:
             if raw:
                 raise
-            say(str(error))
+            print_stderr(str(error))
         if letter is not None and raw:
             sys.stdout.buffer.write(letter.body)
             return 0
@@ -135,7 +137,7 @@ async def show(
         if json:
             print_json(as_json(entry, letter, past))
         else:
-            print_letter(entry, letter, past, operator.store.clock.now())
+            print_dead_letter(entry, letter, past, operator.store.clock.now())
     return EXIT_FAILED if letter is None else 0
 
 
@@ -161,7 +163,7 @@ def replay(
     chosen = select("replay", ids, everything, reason, task, queue, older_than, newer_than, state=states, limit=limit)
     settings = remote_settings()
     if dry_run:
-        run_main(lambda: _rehearse(settings, chosen, "replayed", json))
+        run_main(lambda: _dry_run(settings, chosen, "replayed", json))
     run_main(lambda: _act(settings, chosen, "replayed", lambda o: o.replay(chosen, rate=rate, again=again), json))
 
 
@@ -213,7 +215,7 @@ def purge(
     chosen = select("purge", ids, everything, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     settings = remote_settings()
     if dry_run:
-        run_main(lambda: _rehearse(settings, chosen, "purged", json))
+        run_main(lambda: _dry_run(settings, chosen, "purged", json))
     if not yes:
         if not sys.stdin.isatty():
             raise ConfigError("dlq purge: cannot ask for confirmation without a terminal; use --yes")
@@ -304,17 +306,17 @@ def _age_s(option: str, text: str | None) -> float | None:
 
 @asynccontextmanager
 async def _operator(
-    settings: Settings, *, tell: Callable[[str], None] = say, **options: Any
+    settings: Settings, *, report: Callable[[str], None] = print_stderr, **options: Any
 ) -> AsyncGenerator[Operator]:
     """Connect to the broker and Redis. `options` are those of `Operator`."""
     async with connect(settings, "dlq") as clients:
         store, bus = await clients.open_store(), await clients.open_bus()
-        yield Operator(bus, store, publish_timeout_s=settings.bus.publish_timeout_s, tell=tell, **options)
+        yield Operator(bus, store, publish_timeout_s=settings.bus.publish_timeout_s, report=report, **options)
 
 
 async def _warn_of_lag(operator: Operator) -> None:
     if line := await operator.lag():
-        say(line)
+        print_stderr(line)
 
 
 # -- look
@@ -338,14 +340,14 @@ async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes]
 # -- replay and purge
 
 
-async def _rehearse(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
+async def _dry_run(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
     async with connect(settings, "dlq") as clients:
         store = await clients.open_store()
         found = await _print_found(store, chosen, json)
         unknown = await missing(store, chosen)
     for error in unknown.values():
-        say(error)
-    say(f"{found} would be {verb}; nothing was done")
+        print_stderr(error)
+    print_stderr(f"{found} would be {verb}; nothing was done")
     return EXIT_FAILED if unknown else 0
 
 
@@ -354,9 +356,9 @@ async def _act(
 ) -> int:
     stopping = Stopping(settings.shutdown.budget_s)
     tally, total = Tally(), await _count(settings, chosen)
-    with _progress(total) as (tell, on_progress):
+    with _progress(total) as (report, on_progress):
         async with (
-            _operator(settings, stop=stopping.event, tell=tell, on_progress=on_progress) as operator,
+            _operator(settings, stop=stopping.event, report=report, on_progress=on_progress) as operator,
             anyio.create_task_group() as beside,
         ):
             beside.start_soon(stopping.watch_signals)
@@ -364,7 +366,7 @@ async def _act(
             try:
                 tally = await act(operator)
             except BaseException:
-                say(f"{operator.tally.done} of {total} were {verb}; the same command goes on with the rest")
+                print_stderr(f"{operator.tally.done} of {total} were {verb}; the same command goes on with the rest")
                 raise
             beside.cancel_scope.cancel()
     left = max(0, total - tally.seen)
@@ -392,7 +394,7 @@ async def _count(settings: Settings, chosen: Selection) -> int:
 def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Tally], None]]]:
     """Provide functions that print lines and show progress: a bar on a terminal, nothing elsewhere."""
     if not sys.stderr.isatty():
-        yield say, lambda tally: None
+        yield print_stderr, lambda tally: None
         return
     from rich.progress import Progress  # takes a third of a second, which a pipe need not pay
 
@@ -401,10 +403,10 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
     with Progress(console=make_console(stderr=True), transient=True) as bar:
         row = bar.add_task("dead letters", total=total)
 
-        def tell(text: str) -> None:
+        def report(text: str) -> None:
             bar.console.print(f"fogactors: {printable(text)}", soft_wrap=True)
 
-        yield tell, lambda tally: bar.update(row, completed=tally.seen)
+        yield report, lambda tally: bar.update(row, completed=tally.seen)
 
 
 # -- edit
@@ -450,7 +452,7 @@ def _changed(letter: DeadLetter, change: Change) -> DeadLetter:
         except TaskArgumentError as error:
             if change is not in_editor:
                 raise
-            say(str(error))
+            print_stderr(str(error))
             typer.confirm("Edit again?", default=True, abort=True)
             task = msgspec.structs.replace(task, args=msgspec.Raw(text))
 
@@ -462,9 +464,11 @@ async def _store(settings: Settings, entry: ParkedLetter, new: DeadLetter, repla
             raise FogError(f"dead letter {new.id!r} was replayed or edited meanwhile; nothing was changed")
         await operator.append(new)
         if replay:
-            await operator.replay_letter(entry, new)
+            await operator.replay_one(entry, new)
         elif not await operator.wait_indexed(new):
-            say(f"{new.id} is edited, but not yet in the index: until dlq-reaper runs, a replay uses the old arguments")
+            print_stderr(
+                f"{new.id} is edited, but not yet in the index: until dlq-reaper runs, a replay uses the old arguments"
+            )
             return EXIT_FAILED
     if json:
         print_json({"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay})
@@ -498,6 +502,6 @@ def in_editor(task: TaskMessage) -> bytes:
             raise ConfigError(f"the editor {editor[0]!r} cannot be run: {error.strerror}; set EDITOR") from error
         after = path.read_bytes()
     if code or after.strip() == before.strip():
-        say("nothing was changed")
+        print_stderr("nothing was changed")
         raise typer.Abort
     return after

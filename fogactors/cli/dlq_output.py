@@ -16,7 +16,7 @@ from msgspec.structs import asdict
 
 from fogactors.calls import brief
 from fogactors.messages import DeadLetter
-from fogactors.ops.dlq import PastEvent
+from fogactors.ops.dlq import HistoryEntry
 from fogactors.store.dlq import ParkedLetter
 from fogactors.text import printable, printable_json
 
@@ -56,8 +56,8 @@ class DeadLetterPrinter:
     def _line(self, row: tuple[str, ...], widths: list[int]) -> str:
         line = "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True))
         if self._columns is not None and len(line) > self._columns:
-            room = max(self._columns, len(line) - len(row[-1]) + MIN_ERROR)
-            line = line if len(line) <= room else f"{line[: room - 1]}…"
+            available = max(self._columns, len(line) - len(row[-1]) + MIN_ERROR)
+            line = line if len(line) <= available else f"{line[: available - 1]}…"
         return line.rstrip()
 
 
@@ -91,14 +91,14 @@ def age(at: datetime, now: datetime) -> str:
 # -- one letter
 
 
-def as_json(entry: ParkedLetter, letter: DeadLetter | None, history: list[PastEvent] | None) -> dict[str, Any]:
+def as_json(entry: ParkedLetter, letter: DeadLetter | None, history: list[HistoryEntry] | None) -> dict[str, Any]:
     """Return a letter as data. `letter` has the body as base64, `body` decoded if it is JSON or MessagePack."""
     row = {**asdict(entry), "letter": letter, "body": None if letter is None else _decoded(letter)}
     return row if history is None else {**row, "history": history}
 
 
-def print_letter(
-    entry: ParkedLetter, letter: DeadLetter | None, history: list[PastEvent] | None, now: datetime
+def print_dead_letter(
+    entry: ParkedLetter, letter: DeadLetter | None, history: list[HistoryEntry] | None, now: datetime
 ) -> None:
     """Print what the index has, and what the stream has, if anything: traceback, history and body."""
     rows = [(name, printable(text)) for name, text in _fields(entry, letter, now) if text]

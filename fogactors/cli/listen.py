@@ -15,7 +15,7 @@ import typer
 
 from fogactors.bus import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import Json, print_json, print_line, say
+from fogactors.cli.common import Json, print_json, print_line, print_stderr
 from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, publishing, read_instance, running_instance
@@ -70,16 +70,18 @@ async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence
         except (OSError, ConfigError) as error:
             if read_instance(endpoint.path):  # Clients would assume that this instance is stopped.
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
-            say(f"listening on {_netloc(host, port)}")
-            say(f"cannot write {endpoint.path}: {error}; set FOGACTORS_UP__PASSWORD here and FOGACTORS_URL for clients")
+            print_stderr(f"listening on {_netloc(host, port)}")
+            print_stderr(
+                f"cannot write {endpoint.path}: {error}; set FOGACTORS_UP__PASSWORD here and FOGACTORS_URL for clients"
+            )
         else:
             warnings = discovery.register(endpoint.path, services)
             with suppress(OSError, ConfigError):
                 if (legacy := discovery.legacy_file()) and not running_instance(legacy):
                     stack.enter_context(publishing(legacy, instance))
-            say(f"listening on {_netloc(host, port)}; the URL with the password is in {endpoint.path}")
+            print_stderr(f"listening on {_netloc(host, port)}; the URL with the password is in {endpoint.path}")
             for warning in warnings:
-                say(warning)
+                print_stderr(warning)
         yield url
 
 
@@ -96,7 +98,9 @@ async def _bind(stack: AsyncExitStack, broker: MemoryBroker, endpoint: Endpoint)
     except OSError as error:
         if endpoint.address or not previous:
             raise ConfigError(f"cannot listen on {_netloc(host, port)}: {error.strerror}; change --listen") from error
-        say(f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients")
+        print_stderr(
+            f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients"
+        )
         # Reconnecting clients may have sent the old password to the program that took the port.
         password = endpoint.password or secrets.token_urlsafe(24)
         host, port = await stack.enter_async_context(serve(broker, password=password))
@@ -131,7 +135,7 @@ def forget(
     if json:
         print_json({"removed": removed})
     elif not removed:
-        say("there are no links to `fogactors up` to remove")
+        print_stderr("there are no links to `fogactors up` to remove")
     else:
         for link in removed:
             print_line(f"removed {link}")

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from fogactors import errors
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import Json, in_loop, load_settings, print_json, print_line, say
+from fogactors.cli.common import Json, in_loop, load_settings, print_json, print_line, print_stderr
 from fogactors.config.settings import Settings, with_tls
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.journal import NAME, Journal
@@ -59,7 +59,7 @@ async def migrate(
             moved = await take(step)
             counts.update(moved.counts)
             while moved.left and moved.counts:
-                say(f"{counts.total():,} moved, {moved.left:,} or more wait")
+                print_stderr(f"{counts.total():,} moved, {moved.left:,} or more wait")
                 moved = await take(structs.replace(step, after=moved.after))
                 counts.update(moved.counts)
             last = moved if step.part == "queues" else last
@@ -69,11 +69,15 @@ async def migrate(
         for name, count in (+counts).items():
             print_line(f"{count:>9,}  {name}")
     if store is None:
-        say("schedules, results, cancellations, steps and idempotency keys stay here; --store names a Redis for them")
+        print_stderr(
+            "schedules, results, cancellations, steps and idempotency keys stay here; --store names a Redis for them"
+        )
     for queue in last.full:
-        say(f"the new broker takes no more for {queue}; start workers there")
+        print_stderr(f"the new broker takes no more for {queue}; start workers there")
     if last.left or last.held:
-        say(f"{last.left + last.held:,} messages are left, {last.held:,} of them with workers; run this again later")
+        print_stderr(
+            f"{last.left + last.held:,} messages are left, {last.held:,} of them with workers; run this again later"
+        )
         return EXIT_LEFT
     return 0
 

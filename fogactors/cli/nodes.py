@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.messages import Heartbeat
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.runtime.connect import connect
 from fogactors.store.clock import SKEW_TOLD_S, skew_text
 
-EXIT_NOBODY: Final = 1
+EXIT_NO_PROCESSES: Final = 1
 
 
 @in_loop
@@ -26,21 +26,21 @@ async def nodes(json: Json = False) -> int:
     if json:
         print_json(beats)
     elif beats:
-        print_beats(beats, now)
+        print_heartbeats(beats, now)
     else:
-        say("there are no heartbeats; do roles run with this Redis?")
-    return 0 if beats else EXIT_NOBODY
+        print_stderr("there are no heartbeats; do roles run with this Redis?")
+    return 0 if beats else EXIT_NO_PROCESSES
 
 
-def print_beats(beats: list[Heartbeat], now: datetime) -> None:
+def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
     """Print a table, and below it the nodes whose clock is wrong. `now` is the store's time."""
-    make_console().print(beat_table(beats, now))
+    make_console().print(heartbeat_table(beats, now))
     wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
     for node, skew_s in wrong.items():
         print_line(f"{node}: {skew_text(skew_s)}; set it, e.g. by NTP")
 
 
-def beat_table(beats: Iterable[Heartbeat], now: datetime) -> PlainTable:
+def heartbeat_table(beats: Iterable[Heartbeat], now: datetime) -> PlainTable:
     """Return a table with a row for each process. `now` is the store's time.
 
     The column `lag` is the delay of the event loop; `cpu` and `memory` show what running tasks reserve of the tier.

@@ -22,10 +22,10 @@ def probe(
     settings = load_settings().probe
     if settings.port == 0:
         raise ConfigError("[probe] port is 0, so no process answers probes; set it, e.g. FOGACTORS_PROBE__PORT=9101")
-    answer = ask(question, settings.host, settings.port, timeout)
+    response = ask(question, settings.host, settings.port, timeout)
     if json:
-        print_json(answer)
+        print_json(response)
     else:
-        for line in lines(answer):
+        for line in lines(response):
             print_line(line)
-    raise typer.Exit(0 if answer["ok"] else 1)
+    raise typer.Exit(0 if response["ok"] else 1)

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 from msgspec.structs import asdict
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.ops.queues import QueueState, read_queues, unfolded
 from fogactors.runtime.connect import connect
@@ -38,11 +38,11 @@ async def queues(
         for line in consumer_lines(shown):
             print_line(line)
         if hidden := len(found.queues) - len(shown):
-            say(f"{hidden} queues with nothing to do are not shown; --all shows them")
+            print_stderr(f"{hidden} queues with nothing to do are not shown; --all shows them")
     if found.note:
-        say(found.note)
+        print_stderr(found.note)
     if names and not found.queues:
-        say(f"the broker has no queue {' or '.join(names)}")
+        print_stderr(f"the broker has no queue {' or '.join(names)}")
         return EXIT_NONE
     return 0
 

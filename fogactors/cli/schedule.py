@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings, say
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.runtime.connect import connect
 from fogactors.store.schedules import service_of
@@ -38,10 +38,10 @@ async def list_(
     elif found:
         _print_table(found, now)
     else:
-        say("there are no schedules; those in code and settings appear when a worker of their service starts")
+        print_stderr("there are no schedules; those in code and settings appear when a worker of their service starts")
     for name in sorted({table.name for table in settings.schedules} - {each.id for each in found}):
         if service in ("", owner := service_of(name)):
-            say(f'no worker has read [schedules."{name}"]; start one of service {owner}, or correct that name')
+            print_stderr(f'no worker has read [schedules."{name}"]; start one of service {owner}, or correct that name')
     return 0
 
 

@@ -24,7 +24,7 @@ from fogactors.cli.common import (
     checked_settings,
     print_json,
     print_line,
-    say,
+    print_stderr,
     state,
     with_discovered,
 )
@@ -161,7 +161,9 @@ def up(
         return
     for table in settings.schedules:
         if (owner := service_of(table.name)) not in (each.name for each in found):
-            say(f'[schedules."{table.name}"]: service {owner} does not run here; start its worker, or correct the name')
+            print_stderr(
+                f'[schedules."{table.name}"]: service {owner} does not run here; start its worker, or correct the name'
+            )
     default_registry.import_modules(settings.tasks.modules)
     # An executor that knows no task would only hold up those of others.
     roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
@@ -236,8 +238,8 @@ async def _with_data(
         except ConfigError as error:
             raise ConfigError(f"{error}; use --data DIR, or --memory to keep nothing") from error
         if journal.set_aside is not None:
-            say(f"the journal was damaged; it is {journal.set_aside} now, and a new one begins")
-        say(f"its data is in {folder}{' (new, empty)' if is_new else ''}")
+            print_stderr(f"the journal was damaged; it is {journal.set_aside} now, and a new one begins")
+        print_stderr(f"its data is in {folder}{' (new, empty)' if is_new else ''}")
         yield folder, journal
 
 
@@ -358,7 +360,7 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
                 await _declare(program, service)
                 await program.add(service.routes(program.settings), service.registry)
                 await service.start_scheduler(program)
-            say(f"worker-{service.name} is up")
+            print_stderr(f"worker-{service.name} is up")
             await stop.wait()
             await program.drain()  # before the resources close
 
@@ -396,7 +398,7 @@ async def _reached_by_others(
         listening(broker, endpoint, [each.name for each in workers]) as url,
     ):
         if not workers:
-            say("next, in another terminal: fogactors worker MODULE:NAME")
+            print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
         yield with_instance(program.settings, url)
 
 
@@ -412,13 +414,13 @@ def _no_console(settings: Settings) -> str:
 @asynccontextmanager
 async def _console(program: Program, settings: Settings, name: str) -> AsyncGenerator[None]:
     if problem := _no_console(settings):
-        say(problem)
+        print_stderr(problem)
         yield
         return
     from fogactors.web.server import serving_console
 
     async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
-        say(f"the console is at {url}")
+        print_stderr(f"the console is at {url}")
         program.links["console"] = url
         yield
 

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
-from fogactors.cli.nodes import beat_table
+from fogactors.cli.nodes import heartbeat_table
 from fogactors.cli.queues import consumer_lines, queue_table
 from fogactors.observe.terminal import make_console
 from fogactors.ops.problems import Problem, problems_of
@@ -37,36 +37,36 @@ async def status(
 
     Exits 0 when all is well, 1 when something needs a person."""
     settings = remote_settings()
-    facts = await read_status(settings)
+    snapshot = await read_status(settings)
     if watch and not json and sys.stdout.isatty():
-        with Live(view(facts), console=make_console(), screen=True, auto_refresh=False) as display:
+        with Live(view(snapshot), console=make_console(), screen=True, auto_refresh=False) as display:
             while True:
-                display.update(view(facts), refresh=True)
+                display.update(view(snapshot), refresh=True)
                 await anyio.sleep(WATCH_S)
-                facts = await read_status(settings, facts)
+                snapshot = await read_status(settings, snapshot)
     while True:
-        problems = problems_of(facts)
+        problems = problems_of(snapshot)
         if json:
-            print_json({"ok": not problems, "problems": problems, **asdict(facts)})
+            print_json({"ok": not problems, "problems": problems, **asdict(snapshot)})
         else:
-            make_console().print(view(facts))
+            make_console().print(view(snapshot))
         if not watch:
             return EXIT_PROBLEM if problems else 0
         await anyio.sleep(WATCH_S)
-        facts = await read_status(settings, facts)
+        snapshot = await read_status(settings, snapshot)
 
 
-def view(facts: SystemStatus) -> RenderableType:
+def view(snapshot: SystemStatus) -> RenderableType:
     """Return the screen."""
-    parts: list[RenderableType] = [*problem_lines(problems_of(facts)), Text()]
-    parts += [_line(f"{what:<8} {text}") for what, text in _figures(facts)]
-    if facts.processes:
-        parts += [Text(), beat_table(facts.processes, facts.at)]
-    if facts.queues:
-        shown = unfolded(facts.queues.queues)
-        parts += [Text(), queue_table(shown, facts.queues.delayed), *map(_line, consumer_lines(shown))]
-        if facts.queues.note:
-            parts.append(_line(facts.queues.note))
+    parts: list[RenderableType] = [*problem_lines(problems_of(snapshot)), Text()]
+    parts += [_line(f"{what:<8} {text}") for what, text in _figures(snapshot)]
+    if snapshot.processes:
+        parts += [Text(), heartbeat_table(snapshot.processes, snapshot.at)]
+    if snapshot.queues:
+        shown = unfolded(snapshot.queues.queues)
+        parts += [Text(), queue_table(shown, snapshot.queues.delayed), *map(_line, consumer_lines(shown))]
+        if snapshot.queues.note:
+            parts.append(_line(snapshot.queues.note))
     return Group(*parts)
 
 
@@ -83,35 +83,38 @@ def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
         yield _line(f"  > {problem.todo}", "cyan")
 
 
-def _figures(facts: SystemStatus) -> Iterator[tuple[str, str]]:
-    yield "broker", _broker(facts.broker)
-    if len(facts.broker.nodes) > 1:
-        yield "cluster", _list(f"{node.name} {'up' if node.running else 'DOWN'}" for node in facts.broker.nodes)
-    yield "store", _store(facts.store)
-    if facts.letters:
-        last = facts.letters.last
-        yield "letters", f"{facts.letters.parked:,} parked, the last {age(last.last, facts.at)} ago" if last else "none"
-        for each in facts.letters.errors:
-            yield "error", f"{age(each.last, facts.at)} ago, {each.name or each.queue}: {each.error or each.reason}"
-    if facts.processes is not None and not facts.processes:
+def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
+    yield "broker", _broker(snapshot.broker)
+    if len(snapshot.broker.nodes) > 1:
+        yield "cluster", _list(f"{node.name} {'up' if node.running else 'DOWN'}" for node in snapshot.broker.nodes)
+    yield "store", _store(snapshot.store)
+    if snapshot.letters:
+        last = snapshot.letters.last
+        yield (
+            "letters",
+            f"{snapshot.letters.count:,} parked, the last {age(last.last, snapshot.at)} ago" if last else "none",
+        )
+        for each in snapshot.letters.errors:
+            yield "error", f"{age(each.last, snapshot.at)} ago, {each.name or each.queue}: {each.error or each.reason}"
+    if snapshot.processes is not None and not snapshot.processes:
         yield "workers", "no process has a heartbeat"
 
 
 def _broker(broker: BrokerStatus) -> str:
     if broker.error:
-        return f"{broker.place}: no answer"
+        return f"{broker.address}: no answer"
     alarms = [f"{node.name} is short of {alarm}" for node in broker.nodes for alarm in node.alarms]
     state = _list(alarms) or ("no alarm" if broker.nodes else "")
-    return _list((f"{broker.kind} at {broker.place}", state))
+    return _list((f"{broker.kind} at {broker.address}", state))
 
 
 def _store(store: StoreStatus) -> str:
     if store.error:
-        return f"{store.place}: no answer"
+        return f"{store.address}: no answer"
     memory = "" if store.used_mb is None else f"{store.used_mb:g} MiB"
     memory += f" of {store.max_mb:g}" if store.max_mb else ""
-    writes = "takes NO writes" if store.refusal else "takes writes"
-    return _list((f"{store.kind} at {store.place}", store.role or "", memory, writes))
+    writes = "takes NO writes" if store.write_error else "takes writes"
+    return _list((f"{store.kind} at {store.address}", store.role or "", memory, writes))
 
 
 def _list(parts: Iterable[str]) -> str:

@@ -19,7 +19,7 @@ from fogactors.cli.common import (
     checked_settings,
     print_json,
     print_line,
-    say,
+    print_stderr,
     state,
     task_arguments,
     with_discovered,
@@ -148,7 +148,7 @@ async def _submit(
     if wait_s is None and handle is not None:
         return _print_id(handle, json)
     if result is None:
-        say("stopped before the task ended")
+        print_stderr("stopped before the task ended")
         return stopping.code or EXIT_FAILED
     return _print(result, json)
 
@@ -157,12 +157,12 @@ def _print(result: TaskResult, json: bool) -> int:
     if json:
         print_json(result)
     elif result.note is not None:
-        say(f"{result.name} succeeded, its value could not be stored: {result.note}")
+        print_stderr(f"{result.name} succeeded, its value could not be stored: {result.note}")
     elif result.state == "succeeded":
         print_json(Raw(bytes(result.value or b"null")))
     else:
         error = f"{result.error.type}: {result.error.message}" if result.error else "no reason given"
         attempts = "1 attempt" if result.attempts == 1 else f"{result.attempts} attempts"
         name = result.name or result.task_id  # a task that was cancelled by its id has no name
-        say(f"{name} {result.state} after {attempts}: {error}")
+        print_stderr(f"{name} {result.state} after {attempts}: {error}")
     return 0 if result.state == "succeeded" else EXIT_FAILED

@@ -15,8 +15,8 @@ from fogactors.cli.common import (
     output_file,
     print_json,
     print_line,
+    print_stderr,
     remote_settings,
-    say,
 )
 from fogactors.config.cluster import boot_definitions
 from fogactors.config.topology import topology_of
@@ -72,10 +72,10 @@ async def apply(
     It can be repeated. Exits 2 when a difference is left."""
     done = await apply_topology(remote_settings(), create_vhost=create_vhost)
     if json:
-        print_json({"mended": done.mended, "left": done.left})
+        print_json({"mended": done.applied, "left": done.left})
     else:
-        mended = f"{done.mended} differences mended" if done.mended or done.left else "all there already"
-        print(f"{_count(done.topology)}: {mended}")
+        applied = f"{done.applied} differences mended" if done.applied or done.left else "all there already"
+        print(f"{_count(done.topology)}: {applied}")
         for each in done.left:  # a policy of the operator takes precedence over ours
             print_line(f"not mended: {each}")
     return EXIT_DIFFERENT if done.left else 0
@@ -108,7 +108,9 @@ def export(out: OutFile = None) -> None:
     """Print definitions.json for a broker that loads it at boot, with users and hashed passwords."""
     found, added = boot_definitions(load_settings())
     if added:
-        say(f"[users] has no passwords, so the administrators in it are the logins of [bus]: {', '.join(added)}")
+        print_stderr(
+            f"[users] has no passwords, so the administrators in it are the logins of [bus]: {', '.join(added)}"
+        )
     text = msgspec.json.format(msgspec.json.encode(found))
     if out is None:
         print(text.decode())

@@ -85,7 +85,7 @@ class Ctl:
             alarms=frozenset((each["node"], str(each.get("resource", "?"))) for each in found.get("alarms", ())),
         )
 
-    async def answers(self) -> bool:
+    async def is_responsive(self) -> bool:
         """Return whether our own node answers a question for which it need not ask its peers, as a status does."""
         try:
             await self.run("rabbitmqctl", "-n", self._node, "-q", "list_vhosts", timeout=self._status_s)
@@ -95,7 +95,7 @@ class Ctl:
 
     async def forget(self, member: str, *, via: str) -> None:
         """Remove `member`, which is stopped, from the cluster of `via`. This cannot be undone."""
-        await self.run("rabbitmqctl", "-n", via, "-q", "forget_cluster_node", member, timeout=LONG_S, beside=True)
+        await self.run("rabbitmqctl", "-n", via, "-q", "forget_cluster_node", member, timeout=LONG_S, concurrent=True)
 
     async def grow(self, vhost: str) -> None:
         """Add a replica of each quorum queue and stream of `vhost` on our node; this may be repeated.
@@ -104,7 +104,7 @@ class Ctl:
         """
         lacking: dict[str, str] = {}
         for _ in range(GROW_TRIES):
-            await self.run("rabbitmq-queues", "-q", "grow", self._node, "all", timeout=LONG_S, beside=True)
+            await self.run("rabbitmq-queues", "-q", "grow", self._node, "all", timeout=LONG_S, concurrent=True)
             queues = await self._list("list_queues", "-p", vhost, "name", "type", "members")
             replicated = [each for each in queues if each["type"] != "classic"]
             lacking = {
@@ -118,13 +118,13 @@ class Ctl:
         raise CtlFailed(f"{', '.join(sorted(lacking)[:NAMED])}: no replica on {self._node} yet", "failed")
 
     async def rebalance(self) -> None:
-        await self.run("rabbitmq-queues", "-q", "rebalance", "quorum", timeout=LONG_S, beside=True)
+        await self.run("rabbitmq-queues", "-q", "rebalance", "quorum", timeout=LONG_S, concurrent=True)
 
     async def critical(self) -> str:
         """Return the queues that would lose their majority without our node, or "". Raises `CtlFailed`."""
         try:
             words = ("-n", self._node, "-q", "check_if_node_is_quorum_critical")
-            await self.run("rabbitmq-queues", *words, beside=True)
+            await self.run("rabbitmq-queues", *words, concurrent=True)
         except CtlFailed as error:
             if error.kind != "failed":
                 raise
@@ -135,7 +135,7 @@ class Ctl:
 
     async def import_definitions(self, file: Path) -> None:
         # By a file and not by standard input: with a pipe there the tool of RabbitMQ 4.3 fails now and then.
-        await self.run("rabbitmqctl", "-q", "import_definitions", str(file), timeout=LONG_S, beside=True)
+        await self.run("rabbitmqctl", "-q", "import_definitions", str(file), timeout=LONG_S, concurrent=True)
 
     async def parameters(self, node: str) -> dict[str, str]:
         """Return the cluster's global parameters as JSON texts by name, asked of `node`. Raises `CtlFailed`."""
@@ -155,7 +155,7 @@ class Ctl:
 
     async def enable_feature_flags(self) -> None:
         """Enable all stable feature flags. A node that was upgraded leaves new ones off."""
-        await self.run("rabbitmqctl", "-q", "enable_feature_flag", "all", timeout=LONG_S, beside=True)
+        await self.run("rabbitmqctl", "-q", "enable_feature_flag", "all", timeout=LONG_S, concurrent=True)
 
     async def await_quorum_plus_one(self, timeout: float) -> None:
         """Wait until no queue needs our node for its majority. Raises `CtlFailed` after `timeout` seconds."""
@@ -176,13 +176,13 @@ class Ctl:
         except ValueError:
             raise CtlFailed(f"expected JSON, got {text.strip()[:200]!r}", "failed") from None
 
-    async def run(self, program: str, *words: str, timeout: float = CALL_S, beside: bool = False) -> str:
+    async def run(self, program: str, *words: str, timeout: float = CALL_S, concurrent: bool = False) -> str:
         """Run a program and return what it printed. Raises `CtlFailed`.
 
-        `beside`: the command goes through all queues, and runs beside one that does not.
+        `concurrent`: the command goes through all queues, and runs beside one that does not.
         """
         shown = " ".join((program, *words))
-        async with self._long if beside else self._short:
+        async with self._long if concurrent else self._short:
             done, output = await self._run([*self._command, program, *words], timeout)
         if done is None:
             raise CtlFailed(f"{shown}: no answer within {timeout:g} s", "timeout")

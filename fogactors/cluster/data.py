@@ -20,7 +20,7 @@ from fogactors.errors import FogError
 
 Mark = Literal["joining", "growing", "recover"]
 
-ASIDE: Final = "fog-aside"
+ARCHIVE: Final = "fog-aside"
 """The folder for data that no cluster can use. It is kept until the next time, so that people can look at it."""
 
 
@@ -92,15 +92,15 @@ class DataDir:
         text = _read(self._number).strip()
         return int(text) if text.isdecimal() else 0
 
-    def begin(self, incarnation: int) -> None:
+    def set_incarnation(self, incarnation: int) -> None:
         """Give the data a new number. It is on the disk when this returns."""
         self._write(self._number, f"{incarnation}\n")
 
     @_data_errors()
-    def put_aside(self) -> None:
+    def archive(self) -> None:
         """Make the node blank. Its data is renamed, not removed: that takes no time, and a person can undo it until the
         next time. Only the plan may decide this."""
-        aside = self._base / ASIDE
+        aside = self._base / ARCHIVE
         shutil.rmtree(aside, ignore_errors=True)
         aside.mkdir(parents=True)
         for path in self._files():

@@ -12,36 +12,36 @@ import anyio
 import anyio.to_thread
 
 from fogactors.cluster.ctl import Ctl, CtlFailed
-from fogactors.cluster.plan import Peer, Reach
+from fogactors.cluster.plan import Peer, Reachability
 
 _NAMES_REQ: Final = b"\x00\x01n"
 """The request for all names, with its length in front."""
 _NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
 
 
-async def look_at(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer, ...]:
+async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer, ...]:
     """Return each node with its own cluster status. Those whose Erlang machine runs are asked one after the other."""
     peers: list[Peer] = []
-    for node, how in (await reach(nodes, port)).items():
+    for node, how in (await probe_peers(nodes, port)).items():
         if how != "up":
-            peers.append(Peer(name=node, reach=how))
+            peers.append(Peer(name=node, reachability=how))
             continue
         try:
             status = await ctl.status(node)
         except CtlFailed as error:
             # A broker that boots, or takes too long to answer, is one that nobody can rely on now.
-            peers.append(Peer(name=node, reach="refused" if error.kind == "refused" else "down"))
+            peers.append(Peer(name=node, reachability="refused" if error.kind == "refused" else "down"))
         else:
-            peers.append(Peer(name=node, reach="up", members=status.members, running=status.running))
+            peers.append(Peer(name=node, reachability="up", members=status.members, running=status.running))
     return tuple(peers)
 
 
-async def reach(nodes: Iterable[str], port: int) -> dict[str, Reach]:
-    """Ask the port mappers of all nodes at once; see `reach_one`. The result is in the order of `nodes`."""
-    found: dict[str, Reach] = dict.fromkeys(nodes, "silent")
+async def probe_peers(nodes: Iterable[str], port: int) -> dict[str, Reachability]:
+    """Ask the port mappers of all nodes at once; see `probe_peer`. The result is in the order of `nodes`."""
+    found: dict[str, Reachability] = dict.fromkeys(nodes, "silent")
 
     async def ask(node: str) -> None:
-        found[node] = await reach_one(node, port)
+        found[node] = await probe_peer(node, port)
 
     async with anyio.create_task_group() as tasks:
         for node in found:
@@ -49,7 +49,7 @@ async def reach(nodes: Iterable[str], port: int) -> dict[str, Reach]:
     return found
 
 
-async def reach_one(node: str, port: int, timeout: float = 2.0) -> Reach:
+async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability:
     """Ask the Erlang port mapper of a node's host for the node. It costs milliseconds.
 
     `up` means here that the node's Erlang machine runs; its broker may still boot.
@@ -63,14 +63,14 @@ async def reach_one(node: str, port: int, timeout: float = 2.0) -> Reach:
             )
     except (OSError, TimeoutError, UnicodeError):
         return "unresolved"
-    answer = bytearray()
+    reply = bytearray()
     try:
         with anyio.fail_after(timeout):
             async with await anyio.connect_tcp(str(addresses[0][4][0]), port) as stream:
                 await stream.send(_NAMES_REQ)
                 async for chunk in stream:
-                    answer += chunk
+                    reply += chunk
     except (OSError, TimeoutError, anyio.BrokenResourceError) as error:
         refused = isinstance(error, ConnectionRefusedError) or isinstance(error.__cause__, ConnectionRefusedError)
         return "down" if refused else "silent"
-    return "up" if name in _NAME.findall(answer[4:].decode(errors="replace")) else "down"
+    return "up" if name in _NAME.findall(reply[4:].decode(errors="replace")) else "down"

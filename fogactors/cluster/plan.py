@@ -21,7 +21,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-Reach = Literal["unresolved", "silent", "down", "refused", "up"]
+Reachability = Literal["unresolved", "silent", "down", "refused", "up"]
 """The result of a look at a peer.
 
 - `unresolved`: its name resolves to no address.
@@ -48,7 +48,7 @@ class Peer(Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    reach: Reach
+    reachability: Reachability
     members: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
     blank: bool = False
@@ -79,7 +79,7 @@ class View(Struct, frozen=True, kw_only=True):
         peers: One for each other node; empty if they were not asked.
         store: None while the store is unavailable.
         incarnation: The number of our data, which grows; 0: an earlier version made the data, and gave it none.
-        given_up: The nodes whose data a person has declared lost for good; None: no person has decided to recover.
+        abandoned: The nodes whose data a person has declared lost for good; None: no person has decided to recover.
     """
 
     node: str
@@ -92,50 +92,50 @@ class View(Struct, frozen=True, kw_only=True):
     peers: tuple[Peer, ...] = ()
     store: StoreView | None = StoreView()
     incarnation: int = 0
-    given_up: frozenset[str] | None = None
+    abandoned: frozenset[str] | None = None
 
     @property
     def up(self) -> tuple[Peer, ...]:
-        return tuple(peer for peer in self.peers if peer.reach == "up")
+        return tuple(peer for peer in self.peers if peer.reachability == "up")
 
 
 class Bootstrap(Struct, frozen=True):
     """Start the blank node as a new cluster."""
 
-    why: str
+    reason: str
 
 
 class Start(Struct, frozen=True):
     """Start the node with the data that it has."""
 
-    why: str
+    reason: str
 
 
 class Join(Struct, frozen=True):
     """Start the blank node as a new member of the cluster of `peer`."""
 
     peer: str
-    why: str
+    reason: str
 
 
 class ForgetThenJoin(Struct, frozen=True):
     """Let `peer` remove our node, which has lost its data, from the cluster; then look again, and join."""
 
     peer: str
-    why: str
+    reason: str
 
 
 class WipeThenJoin(Struct, frozen=True):
     """Put aside the data, which the cluster of `peer` cannot use; then look again, and join."""
 
     peer: str
-    why: str
+    reason: str
 
 
 class Recover(Struct, frozen=True):
     """Make the node a cluster of its own with the data that it has, and give up all other members."""
 
-    why: str
+    reason: str
 
 
 On = Literal["store", "lease", "peers", "node"]
@@ -145,14 +145,14 @@ class Wait(Struct, frozen=True):
     """Do nothing until the next look, because no action is safe yet. `on`: what the node waits for, on which the
     longest wait depends."""
 
-    why: str
+    reason: str
     on: On = "peers"
 
 
-class Refuse(Struct, frozen=True):
+class Block(Struct, frozen=True):
     """Do nothing until a person changes something."""
 
-    why: str
+    reason: str
 
 
 class Ready(Struct, frozen=True):
@@ -161,7 +161,7 @@ class Ready(Struct, frozen=True):
     missing: tuple[str, ...] = ()
 
 
-Action = Bootstrap | Start | Join | ForgetThenJoin | WipeThenJoin | Recover | Wait | Refuse | Ready
+Action = Bootstrap | Start | Join | ForgetThenJoin | WipeThenJoin | Recover | Wait | Block | Ready
 
 
 def majority(count: int) -> int:
@@ -171,7 +171,7 @@ def majority(count: int) -> int:
 
 def plan(view: View) -> Action:
     """Return the next action."""
-    if view.given_up is not None and (view.members == frozenset((view.node,)) or why_not_recover(view) is None):
+    if view.abandoned is not None and (view.members == frozenset((view.node,)) or recovery_blocker(view) is None):
         return Recover("a person has decided that its data is what is left of the cluster")
     if view.server == "up":
         return _when_up(view)
@@ -185,28 +185,28 @@ def plan(view: View) -> Action:
 
 
 def _when_up(view: View) -> Action:
-    if why := _lives_elsewhere(view):
-        return Refuse(why)
-    if _why_not_wipe(view) is None:
+    if reason := _foreign_cluster(view):
+        return Block(reason)
+    if _wipe_blocker(view) is None:
         return _wipe(view)
     missing = tuple(name for name in view.nodes if name not in view.running)
     if len(view.running) < majority(len(view.members)):
-        if why := _majority_lost(view, view.members, view.node):
-            return Refuse(why)
+        if reason := _majority_lost(view, view.members, view.node):
+            return Block(reason)
         lost = _names(view.members - view.running)
         return Wait(f"quorum lost: of {_names(view.members)} these do not run: {lost}", "node")
     return Ready(missing)
 
 
 def _with_data(view: View) -> Action:
-    if _why_not_wipe(view) is None:
+    if _wipe_blocker(view) is None:
         return _wipe(view)
     if view.server == "starting":
-        if why := _majority_lost(view, _members(view), view.node):
-            return Refuse(why)
+        if reason := _majority_lost(view, _members(view), view.node):
+            return Block(reason)
         return Wait("the node boots with the data that it has", "node")
     if view.store is not None and view.store.incarnation > view.incarnation:
-        return Refuse(_stale(view))
+        return Block(_stale(view))
     return Start("it has its data")
 
 
@@ -224,38 +224,38 @@ def _when_joining(view: View) -> Action:
 def _when_blank(view: View) -> Action:
     if view.store is None:
         return Wait("it is blank, and Redis is away, which says who may begin and who is blank as well", "store")
-    refusing = [peer.name for peer in view.peers if peer.reach == "refused"]
+    refusing = [peer.name for peer in view.peers if peer.reachability == "refused"]
     if refusing:
-        return Refuse(f"{_names(refusing)} refuses our Erlang cookie; give all nodes the same [cluster] cookie_file")
+        return Block(f"{_names(refusing)} refuses our Erlang cookie; give all nodes the same [cluster] cookie_file")
     if not view.up:
-        if why := _why_not_bootstrap(view):
-            return Wait(why, "lease" if all(peer.blank for peer in view.peers) else "peers")
+        if reason := _bootstrap_blocker(view):
+            return Wait(reason, "lease" if all(peer.blank for peer in view.peers) else "peers")
         return Bootstrap("every node is here and blank, and this one holds the lease")
-    if why := _split(view.up):
-        return Refuse(why)
+    if reason := _split(view.up):
+        return Block(reason)
     peer = view.up[0]
     if any(each.members != peer.members for each in view.up):
         return Wait(f"{_names(each.name for each in view.up)} do not yet agree on who their members are")
-    if why := _majority_lost(view, peer.members, peer.name):
-        return Refuse(why)
+    if reason := _majority_lost(view, peer.members, peer.name):
+        return Block(reason)
     if view.node in peer.members:
-        if why := _why_not_forget(view):
-            return Wait(why)
+        if reason := _forget_blocker(view):
+            return Wait(reason)
         return ForgetThenJoin(peer.name, f"it has lost its data, and is still a member of {_names(peer.members)}")
-    if why := _why_not_join(view):
-        return Wait(why)
+    if reason := _join_blocker(view):
+        return Wait(reason)
     return Join(peer.name, f"it is blank, and no member of {_names(peer.members)}")
 
 
 # -- conditions of the actions that cannot be undone
 
 
-def _why_not_bootstrap(view: View) -> str | None:
+def _bootstrap_blocker(view: View) -> str | None:
     """Require that every node is here and has no data, so that none has newer data. Only the holder of the lease may
     begin, so that only one cluster is made."""
     if view.data == "kept" or view.store is None or {peer.name for peer in view.peers} | {view.node} != {*view.nodes}:
         return "it has not seen all nodes"
-    unknown = [f"{peer.name} ({_HOW[peer.reach]})" for peer in view.peers if not peer.blank]
+    unknown = [f"{peer.name} ({_HOW[peer.reachability]})" for peer in view.peers if not peer.blank]
     if unknown:
         return f"it is blank, and does not know what data these have: {', '.join(unknown)}"
     if view.store.master != view.node:
@@ -263,7 +263,7 @@ def _why_not_bootstrap(view: View) -> str | None:
     return None
 
 
-def _why_not_join(view: View) -> str | None:
+def _join_blocker(view: View) -> str | None:
     """Require that a majority of the cluster runs, and that it is the right cluster. A node that found no peer while it
     joined is a cluster of its own for a moment. So a small cluster is joined only if no node outside it can have the
     data of a larger one; a node that is about to join it as well has none."""
@@ -275,12 +275,12 @@ def _why_not_join(view: View) -> str | None:
         return f"it is blank, and {view.store.recovering} still recovers; a member now could vote without any data"
     outside = [each for each in view.peers if each.name not in members and not each.blank and each.joins not in members]
     if outside and len(members) < majority(len(view.nodes)):
-        unknown = ", ".join(f"{each.name} ({_HOW[each.reach]})" for each in outside)
+        unknown = ", ".join(f"{each.name} ({_HOW[each.reachability]})" for each in outside)
         return f"it is blank, {_names(members)} may not be the whole cluster, and these may have its data: {unknown}"
     return None
 
 
-def _why_not_forget(view: View) -> str | None:
+def _forget_blocker(view: View) -> str | None:
     """Require that all other members run and see each other. The node comes back as a voter without any messages, so
     all that it had confirmed must be on a majority without it, even if one of two others lags behind."""
     others = view.up[0].members - {view.node}
@@ -294,7 +294,7 @@ def _why_not_forget(view: View) -> str | None:
     return None
 
 
-def _why_not_wipe(view: View) -> str | None:
+def _wipe_blocker(view: View) -> str | None:
     """Require that no cluster can use the data again: a majority of all nodes runs as one cluster without this node,
     and with its data the node does not come up, or comes up and takes itself for a member."""
     inside = [peer for peer in view.up if view.node not in peer.members]
@@ -311,19 +311,19 @@ def _why_not_wipe(view: View) -> str | None:
     return None
 
 
-def why_not_recover(view: View) -> str | None:
+def recovery_blocker(view: View) -> str | None:
     """Return why the node must not become a cluster of its own with its data; None: it may. The data of a majority must
     be lost for good: each of those nodes is blank, or a person has given it up and nothing runs there."""
     if view.data != "kept":
         return f"{view.node} has no data to recover from; run this on the node that has kept its data"
-    members, given_up = _members(view), view.given_up or frozenset()
+    members, abandoned = _members(view), view.abandoned or frozenset()
     running = [peer.name for peer in view.up if peer.name in members]
     if running:
         return f"{_names(running)} runs and has data; recover only one node, and stop and give up the others"
     known = [peer for peer in view.peers if peer.name in members]
-    lost = {peer.name for peer in known if peer.blank or peer.name in given_up}
+    lost = {peer.name for peer in known if peer.blank or peer.name in abandoned}
     if len(members - lost) >= majority(len(members)):
-        unknown = ", ".join(f"{peer.name} ({_HOW[peer.reach]})" for peer in known if peer.name not in lost)
+        unknown = ", ".join(f"{peer.name} ({_HOW[peer.reachability]})" for peer in known if peer.name not in lost)
         return f"a majority may come back with its data: start {unknown or 'the other nodes'}"
     return None
 
@@ -360,7 +360,7 @@ def _stale(view: View) -> str:
     )
 
 
-def _lives_elsewhere(view: View) -> str | None:
+def _foreign_cluster(view: View) -> str | None:
     """Return an error if a peer belongs to another cluster with data: only a person knows which one is right."""
     foreign = [peer for peer in view.up if not peer.members & view.members]
     if not view.members or not foreign:

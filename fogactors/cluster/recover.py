@@ -20,7 +20,7 @@ from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.server import ServerProcess
 
 UP_S: Final = 120.0
-PACE_S: Final = 1.0
+POLL_S: Final = 1.0
 _QUEUES: Final = "ok = rabbit_quorum_queue:force_all_queues_shrink_member_to_current_member()."
 _STREAMS: Final = """
 case whereis(rabbit_stream_coordinator) of
@@ -57,5 +57,5 @@ async def _until_done(ctl: Ctl, *words: str) -> None:
                 await ctl.run("rabbitmqctl", *words)
                 return
             except CtlFailed:
-                await anyio.sleep(PACE_S)
+                await anyio.sleep(POLL_S)
     await ctl.run("rabbitmqctl", *words)

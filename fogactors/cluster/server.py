@@ -48,7 +48,7 @@ def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str
     return {key: value for key, value in inherited.items() if not key.startswith("FOGACTORS_")} | ours
 
 
-def place_cookie(config: ClusterConfig) -> None:
+def install_cookie(config: ClusterConfig) -> None:
     """Copy the cookie to where Erlang looks for it. Erlang refuses one that others can read. Raises `DataError`."""
     if not config.cookie_file:
         return
@@ -63,7 +63,7 @@ def place_cookie(config: ClusterConfig) -> None:
         raise DataError(f"[cluster] cookie_file {config.cookie_file} cannot be put to use: {error}") from error
 
 
-def place_names(config: ClusterConfig) -> None:
+def write_inetrc(config: ClusterConfig) -> None:
     """Tell Erlang the address of its own host on the nodes' network: /etc/hosts of a container on several networks has
     an address for each, in any order. Raises `DataError`."""
     if not config.network:

@@ -20,7 +20,7 @@ from fogactors.service.service import Service
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import too_long
+from fogactors.tasks.times import time_limit_error
 
 SILENT_CLIENT_S: Final = 90.0
 """The longest time until the broker notices a silent client and delivers its tasks again."""
@@ -106,7 +106,7 @@ def unimportable(settings: Settings) -> Iterator[Finding]:
 def overlong(settings: Settings, registry: Registry = default_registry) -> Iterator[Finding]:
     """Find tasks with a longer time limit than the broker waits for them."""
     for definition in registry.definitions():
-        problem = too_long(definition.time_limit, settings.bus.max_time_limit_s)
+        problem = time_limit_error(definition.time_limit, settings.bus.max_time_limit_s)
         if problem is not None:
             yield Finding("error", "bus.consumer_timeout_s", f"task {definition.name}: {problem}")
 

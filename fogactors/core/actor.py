@@ -97,7 +97,7 @@ class ActorContext(Generic[M]):
             if not any(item is message for item in mailbox.items):
                 self._put(message)
             due = max(due + period_s, self.now())
-            self.system.timers.call_again(due, timer)
+            self.system.timers.reschedule(due, timer)
 
         timer = self.system.timers.call_at(due, tick)
         self._timers.append(timer)
@@ -177,19 +177,19 @@ class Actor(Generic[M]):
         while True:
             item = await mailbox.get()
             if type(item) is Ask:
-                await self._answer(item)
+                await self._handle_ask(item)
             elif item is STOP:
                 raise StopRequested
             else:
                 await handle(item)
 
-    async def _answer(self, ask: Ask) -> None:
+    async def _handle_ask(self, ask: Ask) -> None:
         if ask.abandoned:
             return  # nobody waits for the answer, and work for nothing would make an overload worse
         try:
-            answer = await self.handle(ask.message)
+            reply = await self.handle(ask.message)
         except Stop:
-            ask.answer(None)
+            ask.reply(None)
             raise
         except BaseException as error:
             failure = failure_of(error)
@@ -198,11 +198,11 @@ class Actor(Generic[M]):
             else:
                 ask.fail(RemoteError(type(failure).__name__, str(failure)))
             raise
-        ask.answer(answer)
+        ask.reply(reply)
 
     # -- for the incarnation and for supervisors; not to be overridden outside of `core`
 
-    async def live(self, started: Callable[[], None]) -> None:
+    async def run_lifecycle(self, started: Callable[[], None]) -> None:
         """Start and run until the end. Calls `started` once the actor is up."""
         await self.on_start()
         started()

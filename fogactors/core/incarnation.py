@@ -24,7 +24,7 @@ KILLED_CLEANUP_S = 1.0
 
 
 class Incarnation:
-    """One life of an actor. The starter runs `run` in a task group and waits for `start_ended`, later for `done`.
+    """One life of an actor. The starter runs `run` in a task group and waits for `start_finished`, later for `done`.
 
     Until the actor is up, it can be cancelled from outside like any task. From then on its scope is shielded and only
     `kill` ends it. So when a whole tree is cancelled, each supervisor still stops its children in reverse order; plain
@@ -47,7 +47,7 @@ class Incarnation:
         self.number = number
         self.system = system
         self.scope = anyio.CancelScope()
-        self.start_ended = anyio.Event()
+        self.start_finished = anyio.Event()
         """Set when the actor is up, or has ended without coming up."""
         self.done = anyio.Event()
         self.is_up = False
@@ -61,21 +61,21 @@ class Incarnation:
 
         Raises nothing but a cancellation from outside, and that only before the actor is up.
         """
-        began = self.system.clock()
+        started_at = self.system.clock()
 
         def started() -> None:
             self.scope.shield = True  # not earlier, or a start could not be cancelled
             self.is_up = True
             self.ref.bind(self, self.context.mailbox)
-            self._emit(ActorStarted, incarnation=self.number, duration_s=self.system.clock() - began)
-            self.start_ended.set()
+            self._emit(ActorStarted, incarnation=self.number, duration_s=self.system.clock() - started_at)
+            self.start_finished.set()
 
         outcome = Exit("killed")
         try:
             with self.scope:
                 outcome = await self._run_actor(started)
         finally:
-            self._end(outcome)
+            self._finalize(outcome)
             on_exit(self)
 
     def request_stop(self) -> None:
@@ -92,10 +92,10 @@ class Incarnation:
         A worker that is not up yet is cancelled at once. A supervisor is not: it ends the start that it waits for, and
         needs its time to stop the children that are up.
         """
-        patience_s = self.spec.shutdown_s if self.is_up or self.spec.kind == "supervisor" else 0.0
-        if patience_s > 0:
+        timeout_s = self.spec.shutdown_s if self.is_up or self.spec.kind == "supervisor" else 0.0
+        if timeout_s > 0:
             self.request_stop()
-            with anyio.move_on_after(patience_s):
+            with anyio.move_on_after(timeout_s):
                 await self.done.wait()
         if not self.done.is_set():
             self.kill()
@@ -110,7 +110,7 @@ class Incarnation:
             if not isinstance(cast("object", actor), Actor):
                 raise StartFailed(f"{self.ref.path}: its factory returned {actor!r}, which is no Actor")
             actor.ctx = self.context
-            await actor.live(started)
+            await actor.run_lifecycle(started)
         except Stop:
             pass
         except StopRequested:
@@ -141,13 +141,13 @@ class Incarnation:
                 outcome = Exit("failed", failure)
         return outcome
 
-    def _end(self, outcome: Exit) -> None:
+    def _finalize(self, outcome: Exit) -> None:
         self.exit = outcome
         self.context.cancel_timers()
         self.context.close_mailbox("stopped" if outcome.kind in ("returned", "stopped") else "down")
         if self.is_up:
             self._emit(ActorExited, incarnation=self.number, exit=outcome)
-        self.start_ended.set()
+        self.start_finished.set()
         self.done.set()
 
     def _overflowed(self, dropped: Any, total: int) -> None:

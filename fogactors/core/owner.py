@@ -36,7 +36,7 @@ class OwnedTaskGroup:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._notice = f"the {name} {id(self):x} has ended"
+        self._cancel_message = f"the {name} {id(self):x} has ended"
         self._tasks: TaskGroup
         self._owner: asyncio.Task[None] | None = None
         self._opener: asyncio.Task[object] | None = None
@@ -72,16 +72,16 @@ class OwnedTaskGroup:
                 await self._tasks.__aexit__(None, None, None)
                 return False
             return await self._tasks.__aexit__(kind, error, trace)
-        cancelled = await _wait_for_end(self._owner)
+        cancelled = await _wait_for_cleanup(self._owner)
         if self._has_cancelled_opener and self._opener is not None and self._opener is asyncio.current_task():
             self._opener.uncancel()
-        if error is not None and not self._is_notice(error):
+        if error is not None and not self._is_own_cancellation(error):
             if self._failure is not None:
                 error.add_note(f"meanwhile the {self._name} failed: {self._failure!r}")
             return False
         if self._failure is not None:
             raise self._failure
-        if cancelled is not None and not self._is_notice(cancelled):
+        if cancelled is not None and not self._is_own_cancellation(cancelled):
             raise cancelled
         return error is not None
 
@@ -89,8 +89,8 @@ class OwnedTaskGroup:
         self._is_closing = True
         self._tasks.cancel_scope.cancel()
 
-    def _is_notice(self, error: BaseException) -> bool:
-        return isinstance(error, asyncio.CancelledError) and error.args == (self._notice,)
+    def _is_own_cancellation(self, error: BaseException) -> bool:
+        return isinstance(error, asyncio.CancelledError) and error.args == (self._cancel_message,)
 
     async def _own(self, opened: asyncio.Event) -> None:
         try:
@@ -108,13 +108,13 @@ class OwnedTaskGroup:
         if self._is_closing:
             return
         if self._tasks.cancel_scope.cancel_called:
-            self._has_cancelled_opener = self._opener is not None and self._opener.cancel(self._notice)
+            self._has_cancelled_opener = self._opener is not None and self._opener.cancel(self._cancel_message)
         else:
             text = f"the event loop ended before the {self._name} was closed; leave its `async with`"
             warnings.warn(text, ResourceWarning, source=self, stacklevel=1)
 
 
-async def _wait_for_end(owner: asyncio.Task[None]) -> asyncio.CancelledError | None:
+async def _wait_for_cleanup(owner: asyncio.Task[None]) -> asyncio.CancelledError | None:
     """Wait for the owner's cleanup, which is bounded.
 
     A cancellation of the caller does not cut it short; it is returned.

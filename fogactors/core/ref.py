@@ -38,13 +38,13 @@ class Ask:
         """Return whether the sender waits no more: it timed out, was cancelled, or has its answer."""
         return self._waiter.done()
 
-    def answer(self, value: Any) -> None:
+    def reply(self, value: Any) -> None:
         if not self._waiter.done():
             self._waiter.set_result(value)
 
     def fail(self, error: Exception) -> None:
         """Raise `error` in the task that asked."""
-        self.answer(_Failure(error))
+        self.reply(_Failure(error))
 
 
 class Ref(Generic[M]):
@@ -133,14 +133,14 @@ class Ref(Generic[M]):
             else:
                 with anyio.move_on_after(timeout):
                     await mailbox.put(Ask(message, waiter))
-            answer = await waiter
+            reply = await waiter
         finally:
             timers.forget(bucket, waiter)
-        if answer is TIMED_OUT:
+        if reply is TIMED_OUT:
             raise AskTimeout(f"{self.path} did not answer {type(message).__name__} within {timeout:g} s")
-        if type(answer) is _Failure:
-            raise answer.error
-        return answer
+        if type(reply) is _Failure:
+            raise reply.error
+        return reply
 
     def stop(self) -> None:
         """Ask the actor to end. Its supervisor restarts a `permanent` child; to stop it for good, send `StopChild`."""

@@ -33,12 +33,12 @@ class _Handlers:
         self.stops: dict[object, Stop] = {}
         self._before: dict[int, Any] = {}
         self._in_main = 0
-        self._signalled: float | None = None
+        self._signaled: float | None = None
 
     def install(self) -> None:
         self._in_main += 1
         if self._in_main == 1:
-            self._signalled = None
+            self._signaled = None
             for number in SIGNALS:
                 if _is_default(before := signal.getsignal(number)):
                     self._before[number] = before
@@ -57,11 +57,11 @@ class _Handlers:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if self._signalled is None:
-            self._signalled = now
+        if self._signaled is None:
+            self._signaled = now
             for stop in tuple(self.stops.values()):
                 stop(f"{signal.Signals(number).name}; again to stop at once")
-        elif now - self._signalled >= REPEAT_S:
+        elif now - self._signaled >= REPEAT_S:
             os.write(2, b"fogactors: stopped at once by a second signal; unfinished work is delivered again\n")
             os._exit(128 + number)
 

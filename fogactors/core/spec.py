@@ -199,8 +199,8 @@ def _problem(spec: ChildSpec | SupervisorSpec) -> str | None:
         if not isinstance(children, tuple) or not all(isinstance(each, kinds) for each in cast("Any", children)):
             return f"children must be a tuple of ChildSpec and SupervisorSpec, got {children!r}"
         ids = [child.id for child in spec.children]
-        twice = next((id_ for id_ in ids if ids.count(id_) > 1), None)
-        return f"two children have the id {twice!r}" if twice else None
+        duplicates = next((id_ for id_ in ids if ids.count(id_) > 1), None)
+        return f"two children have the id {duplicates!r}" if duplicates else None
     if not callable(spec.factory):
         return "factory must be a function that returns an actor"
     if not spec.start_s > 0:

@@ -183,7 +183,7 @@ class Supervisor(Actor[Any]):
         self._pending_start: anyio.CancelScope | None = None
         self._tasks: TaskGroup
 
-    async def live(self, started: Callable[[], None]) -> None:
+    async def run_lifecycle(self, started: Callable[[], None]) -> None:
         self.children = [self._new_child(spec) for spec in self.spec.children]
         self.ctx.system.supervisors[self.ctx.path] = self
         failure: Exception | None = None
@@ -225,7 +225,7 @@ class Supervisor(Actor[Any]):
                     if child.incarnation is incarnation and child.state == "stopping":
                         self._report_stuck(child, waited_s)
                 case Ask():
-                    await self._answer(message)
+                    await self._handle_ask(message)
                 case _ if message is STOP:
                     raise StopRequested
                 case _:
@@ -292,9 +292,11 @@ class Supervisor(Actor[Any]):
 
     def _escalate(self, child: _Child) -> None:
         limit = self.spec.intensity
-        path, id_, most, period_s = self.ctx.path, child.spec.id, limit.max_restarts, limit.period_s
-        self.ctx.emit(SupervisorEscalated(path=path, at=self.ctx.now(), child=id_, restarts=most, period_s=period_s))
-        raise RestartIntensityExceeded(f"{path}: {id_} needed more than {most} restarts in {period_s:g} s")
+        path, id_, max_restarts, period_s = self.ctx.path, child.spec.id, limit.max_restarts, limit.period_s
+        self.ctx.emit(
+            SupervisorEscalated(path=path, at=self.ctx.now(), child=id_, restarts=max_restarts, period_s=period_s)
+        )
+        raise RestartIntensityExceeded(f"{path}: {id_} needed more than {max_restarts} restarts in {period_s:g} s")
 
     async def _pause(self, child: _Child) -> None:
         """Stop the child and those affected, and restart them later. The others go on."""
@@ -367,7 +369,7 @@ class Supervisor(Actor[Any]):
         child.ref.unbind("starting")
         self._tasks.start_soon(incarnation.run, self._post_exit, name=child.ref.path)
         with anyio.move_on_after(child.spec.start_s) as self._pending_start:
-            await incarnation.start_ended.wait()
+            await incarnation.start_finished.wait()
         self._pending_start = None
         if incarnation.is_up:
             child.state, child.failed_slowly = "running", False
@@ -406,9 +408,9 @@ class Supervisor(Actor[Any]):
             child.ref.unbind("stopped")
         else:
             child.state = "stopping"
-            began = self.ctx.now()
+            started_at = self.ctx.now()
             if not await child.incarnation.stop():
-                self._report_stuck(child, self.ctx.now() - began)
+                self._report_stuck(child, self.ctx.now() - started_at)
                 return False
         child.state, child.incarnation = "stopped", None
         if child.is_removed:
@@ -426,25 +428,25 @@ class Supervisor(Actor[Any]):
         for path, _ in walk(child.spec, self.ctx.path):
             self.ctx.system.incarnations.pop(path, None)
         for ask in child.removal_asks:
-            ask.answer(None)
+            ask.reply(None)
 
     # -- requests
 
-    async def _answer(self, ask: Ask) -> None:
+    async def _handle_ask(self, ask: Ask) -> None:
         if ask.abandoned:
             return
         try:
             if isinstance(ask.message, RemoveChild):
                 await self._remove(ask, ask.message)
                 return
-            answer = await self._handle_request(ask.message)
+            reply = await self._handle_request(ask.message)
         except (ActorError, SpecError) as error:
             ask.fail(error)  # a wrong request is an error of its sender, not of the tree
         except BaseException:
             ask.fail(ActorError(f"{self.ctx.path} was stopped meanwhile"))
             raise
         else:
-            ask.answer(answer)
+            ask.reply(reply)
 
     async def _handle_request(self, request: object) -> object:
         match request:
@@ -501,9 +503,9 @@ class Supervisor(Actor[Any]):
 
     async def _stop_removed(self, child: _Child, incarnation: Incarnation) -> None:
         """Stop a removed child in a task of its own. The supervisor's loop learns of the end as of any exit."""
-        began = self.ctx.now()
+        started_at = self.ctx.now()
         if not await incarnation.stop():
-            self.ctx.mailbox.put_system(_RemovalStuck(child, incarnation, self.ctx.now() - began))
+            self.ctx.mailbox.put_system(_RemovalStuck(child, incarnation, self.ctx.now() - started_at))
 
     def _child(self, id_: str) -> _Child:
         for child in self.children:

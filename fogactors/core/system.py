@@ -109,7 +109,7 @@ class ActorSystem:
         self._tasks.start_soon(root.run, self._on_root_exit, name=spec.id)
         try:
             with anyio.move_on_after(spec.start_s):
-                await root.start_ended.wait()
+                await root.start_finished.wait()
         except anyio.get_cancelled_exc_class():
             with anyio.CancelScope(shield=True):
                 await self._stop(root)  # it is a task of the system, so our caller's cancellation does not end it
@@ -180,9 +180,9 @@ class ActorSystem:
             await self.timers.run()
 
     async def _stop(self, root: Incarnation) -> None:
-        began = self.clock()
+        started_at = self.clock()
         if not await root.stop():
-            self.events.emit(ChildStuck(path=root.ref.path, at=self.clock(), waited_s=self.clock() - began))
+            self.events.emit(ChildStuck(path=root.ref.path, at=self.clock(), waited_s=self.clock() - started_at))
 
     def _on_root_exit(self, root: Incarnation) -> None:
         self._roots.remove(root)

@@ -143,7 +143,7 @@ class Timers:
         self._push(when, timer)
         return timer
 
-    def call_again(self, when: float, timer: Timer) -> None:
+    def reschedule(self, when: float, timer: Timer) -> None:
         """Schedule a periodic timer's next call, unless it was cancelled."""
         if timer.rearm():
             self._push(when, timer)

@@ -288,7 +288,7 @@ class JobRun:
         }
         self._jobs = ledger.jobs()
         self._started_at = 0.0
-        self._ended_at: float | None = None
+        self._finished_at: float | None = None
         self._stopping = False
 
     async def run(self, submitter: Submitter, stop: anyio.Event, *, grace_s: float) -> None:
@@ -308,11 +308,11 @@ class JobRun:
                     for _ in range(_IN_FLIGHT):
                         workers.start_soon(self._work, submitter)
                 group.cancel_scope.cancel()
-        self._ended_at = anyio.current_time()
+        self._finished_at = anyio.current_time()
 
     @property
     def elapsed_s(self) -> float:
-        return (anyio.current_time() if self._ended_at is None else self._ended_at) - self._started_at
+        return (anyio.current_time() if self._finished_at is None else self._finished_at) - self._started_at
 
     def progress(self) -> Progress:
         return Progress(self._ledger.recorded, self._ledger.expected, self._ledger.failed)

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from fogactors.tasks.task import task
 
-PIECE: Final = 1024 * 1024
+CHUNK_BYTES: Final = 1024 * 1024
 """Bytes."""
 
 LAYOUT: Final = frozenset(
@@ -80,10 +80,10 @@ def compression(path: Path) -> Compression:
     deflate, burrows_wheeler = zlib.compressobj(), bz2.BZ2Compressor()
     size = by_zlib = by_bz2 = 0
     with path.open("rb") as file:
-        while piece := file.read(PIECE):
-            size += len(piece)
-            by_zlib += len(deflate.compress(piece))
-            by_bz2 += len(burrows_wheeler.compress(piece))
+        while chunk := file.read(CHUNK_BYTES):
+            size += len(chunk)
+            by_zlib += len(deflate.compress(chunk))
+            by_bz2 += len(burrows_wheeler.compress(chunk))
     by_zlib += len(deflate.flush())
     by_bz2 += len(burrows_wheeler.flush())
     return Compression(size, by_zlib, by_bz2, _ratio(size, by_zlib), _ratio(size, by_bz2))

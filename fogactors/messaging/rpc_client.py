@@ -47,9 +47,9 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
 
 PREFETCH: Final = 1000
-LOOK_AFTER_S: Final = 1.0
+FIRST_CHECK_S: Final = 1.0
 """After so long without an answer the client checks whether anybody serves the call."""
-LOOK_AGAIN_S: Final = 5.0
+CHECK_INTERVAL_S: Final = 5.0
 TICK_S: Final = 0.25
 
 T = TypeVar("T")
@@ -57,13 +57,13 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Call:
-    """A call that waits for its answer. `look_at`: when to check that somebody serves it."""
+    """A call that waits for its answer. `check_at`: when to check that somebody serves it."""
 
     service: str
     waiter: Waiter
-    look_at: float
+    check_at: float
 
-    def end(self, outcome: Delivery | FogError) -> None:
+    def resolve(self, outcome: Delivery | FogError) -> None:
         if not self.waiter.done():
             self.waiter.set_result(outcome)
 
@@ -182,7 +182,7 @@ class RPCClient(Connected):
         message = Message(encode(request), type="rpc_request", correlation_id=id, reply_to=replies.key, expiration=left)
         waiter = session.actors.new_waiter()
         bucket = timers.expire_at(deadline, waiter)
-        call = self.calls[id] = Call(service, waiter, clock() + LOOK_AFTER_S)
+        call = self.calls[id] = Call(service, waiter, clock() + FIRST_CHECK_S)
         try:
             try:
                 await session.publish(self.exchange, service, message, timeout=left)
@@ -193,7 +193,7 @@ class RPCClient(Connected):
                     raise
                 # The request left, but its confirm did not come. An answer that is here already still counts.
                 text = f"call of {service}: the broker did not confirm the request; it may have been carried out"
-                call.end(CallLost(text))
+                call.resolve(CallLost(text))
             outcome = await call.waiter
         finally:
             timers.forget(bucket, waiter)
@@ -220,7 +220,7 @@ class RPCClient(Connected):
                     async with replies.gate:  # callers that come together ask the broker once
                         if service not in replies.known:
                             if missing := await _missing(session, service):
-                                raise _nobody_serves(service, missing)
+                                raise _no_server_error(service, missing)
                             replies.known.add(service)
         if not session.bus.is_open:
             raise BusUnavailable(f"call of {service}: there is no connection to the broker")
@@ -234,12 +234,12 @@ class RPCClient(Connected):
         opened, self._opened = self._opened, anyio.Event()
         opened.set()
 
-    def lose(self, reason: str) -> None:
+    def fail_pending(self, reason: str) -> None:
         """End all calls: their answers cannot arrive any more."""
         self.replies = None
         for call in self.calls.values():
             text = f"call of {call.service}: the way for its answer was lost: {reason}; it may have been carried out"
-            call.end(CallLost(text))
+            call.resolve(CallLost(text))
 
 
 _ACK: Final = object()
@@ -265,16 +265,16 @@ class _Replies(ConcurrentConsumer):
 
     def on_lost(self, reason: str) -> None:
         super().on_lost(reason)
-        self._client.lose(reason)
+        self._client.fail_pending(reason)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        self._client.lose("the reader of its answers has ended")
+        self._client.fail_pending("the reader of its answers has ended")
         await super().on_stop(exit)
 
     async def on_message(self, message: object) -> None:
         """Ack all answers that have come until now."""
-        answers, self._unacked = self._unacked, []
-        for delivery in answers:
+        replies, self._unacked = self._unacked, []
+        for delivery in replies:
             await delivery.ack()
 
     def _take(self, delivery: Delivery) -> None:
@@ -282,7 +282,7 @@ class _Replies(ConcurrentConsumer):
         if call is None:
             self._client.late_replies += 1
         else:
-            call.end(delivery)  # at once; only the ack waits for the mailbox
+            call.resolve(delivery)  # at once; only the ack waits for the mailbox
         self._unacked.append(delivery)
         if len(self._unacked) == 1:
             self.put(_ACK)
@@ -292,16 +292,16 @@ class _Replies(ConcurrentConsumer):
         while True:
             await anyio.sleep(TICK_S)
             now = self.ctx.now()
-            late = [call for call in self._client.calls.values() if call.look_at <= now]
+            late = [call for call in self._client.calls.values() if call.check_at <= now]
             for service in {call.service for call in late}:
                 missing = ""
                 with suppress(BusError):
                     missing = await _missing(self._session, service)
                 for call in late:
                     if call.service == service:
-                        call.look_at = now + LOOK_AGAIN_S
+                        call.check_at = now + CHECK_INTERVAL_S
                         if missing:
-                            call.end(_nobody_serves(service, missing))
+                            call.resolve(_no_server_error(service, missing))
 
 
 async def _missing(session: Session, service: str) -> str:
@@ -315,8 +315,8 @@ async def _missing(session: Session, service: str) -> str:
     return "" if info.consumers else "its queue has no consumer"
 
 
-def _nobody_serves(service: str, why: str) -> NoSuchService:
-    return NoSuchService(f"call of {service}: nobody serves it: {why}; start a server for it")
+def _no_server_error(service: str, reason: str) -> NoSuchService:
+    return NoSuchService(f"call of {service}: nobody serves it: {reason}; start a server for it")
 
 
 def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any:

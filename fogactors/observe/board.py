@@ -60,7 +60,7 @@ class Board(Totals):
         """The number of tasks that have finished, by state."""
         finished: Counter[TaskState] = Counter()
         for lane in self.queue_totals.values():
-            finished.update(lane.ended)
+            finished.update(lane.finished)
         # A task that no executor held when it finished is known only from its dead letter.
         return finished | Counter[TaskState]({"worker_lost": self.dead_lettered["worker_lost"]})
 

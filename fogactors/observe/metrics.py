@@ -28,7 +28,7 @@ SENTINEL: Final = "node-sentinel"
 MIB: Final = 1 << 20
 PROCESS: Final = ("node", "role", "process")
 TIER: Final = (*PROCESS, "tier")
-LANE: Final = (*TIER, "priority")
+QUEUE: Final = (*TIER, "priority")
 
 _OF_A_NODE: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
     ("cpu_percent", "Of all its cores, since its last report", lambda report: report.cpu_percent),
@@ -62,7 +62,7 @@ class ReportsCollector(Collector):
         yield from _nodes(alive)
         yield from _processes(alive)
         yield from _tiers(alive)
-        yield from _lanes(alive)
+        yield from _queues(alive)
         age = GaugeMetricFamily("fogactors_report_age_seconds", "Since the last report", labels=PROCESS)
         for seen in alive:
             age.add_metric(seen.labels, self._reports.age_s(seen))
@@ -97,12 +97,12 @@ def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     duplicates = CounterMetricFamily("fogactors_duplicate_results", "Ends of tasks that had ended", labels=PROCESS)
     letters = CounterMetricFamily("fogactors_dead_letters", "Given up on", labels=(*PROCESS, "reason"))
     dropped = CounterMetricFamily("fogactors_runs_dropped", "Due times without a run", labels=(*PROCESS, "reason"))
-    facts = GaugeMetricFamily("fogactors_cluster_facts", "How many such facts are seen", labels=(*PROCESS, "fact"))
+    conditions = GaugeMetricFamily("fogactors_cluster_facts", "How many such facts are seen", labels=(*PROCESS, "fact"))
     exits = CounterMetricFamily("fogactors_broker_exits", "Servers that ended by themselves", labels=PROCESS)
     for seen in alive:
         if seen.report.role == SENTINEL:
-            for fact in get_args(ClusterCondition):
-                facts.add_metric((*seen.labels, fact), seen.process.cluster.get(fact, 0))
+            for condition in get_args(ClusterCondition):
+                conditions.add_metric((*seen.labels, condition), seen.process.cluster.get(condition, 0))
             exits.add_metric(seen.labels, seen.process.broker_exits)
         resident.add_metric(seen.labels, seen.process.resident_mb * MIB)
         away.add_metric(seen.labels, seen.process.store_unavailable)
@@ -114,7 +114,7 @@ def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
         dropped.add_metric((*seen.labels, "skipped"), seen.process.runs_skipped)
         for reason in get_args(Reason):
             letters.add_metric((*seen.labels, reason), seen.process.dead_letters.get(reason, 0))
-    yield from (resident, away, stopped, blocks, restarts, duplicates, letters, dropped, facts, exits)
+    yield from (resident, away, stopped, blocks, restarts, duplicates, letters, dropped, conditions, exits)
 
 
 def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
@@ -126,36 +126,36 @@ def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
         yield family
 
 
-def _lanes(alive: list[ReceivedReport]) -> Iterator[Metric]:
+def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
     def counter(name: str, about: str, *more: str) -> CounterMetricFamily:
-        return CounterMetricFamily(f"fogactors_{name}", about, labels=(*LANE, *more))
+        return CounterMetricFamily(f"fogactors_{name}", about, labels=(*QUEUE, *more))
 
     started = counter("tasks_started", "Attempts that started")
-    ended = counter("tasks_ended", "Tasks that reached their end", "state")
+    finished = counter("tasks_ended", "Tasks that reached their end", "state")
     retried = counter("tasks_retried", "Attempts that failed with another to follow")
     requeued = counter("tasks_handed_back", "Tasks that went back to their queue, uncounted")
     crashed = counter("worker_crashes", "Worker processes that died in the middle of a task")
-    wait = HistogramMetricFamily("fogactors_task_wait_seconds", "From ready to started", labels=LANE)
-    run = HistogramMetricFamily("fogactors_task_run_seconds", "Of the last attempt", labels=LANE)
+    wait = HistogramMetricFamily("fogactors_task_wait_seconds", "From ready to started", labels=QUEUE)
+    run = HistogramMetricFamily("fogactors_task_run_seconds", "Of the last attempt", labels=QUEUE)
     for seen in alive:
-        for lane in seen.process.queue_totals:
-            labels = (*seen.labels, lane.tier, lane.priority)
-            started.add_metric(labels, lane.started)
+        for queue in seen.process.queue_totals:
+            labels = (*seen.labels, queue.tier, queue.priority)
+            started.add_metric(labels, queue.started)
             for state in get_args(TaskState):
-                ended.add_metric((*labels, state), lane.ended.get(state, 0))
-            retried.add_metric(labels, lane.retried)
-            requeued.add_metric(labels, lane.requeued)
-            crashed.add_metric(labels, lane.crashed)
-            for family, spread in ((wait, lane.wait), (run, lane.run)):
-                family.add_metric(labels, _buckets(seen.process.bounds_s, spread), spread.sum_s)
-    yield from (started, ended, retried, requeued, crashed, wait, run)
+                finished.add_metric((*labels, state), queue.finished.get(state, 0))
+            retried.add_metric(labels, queue.retried)
+            requeued.add_metric(labels, queue.requeued)
+            crashed.add_metric(labels, queue.crashed)
+            for family, histogram in ((wait, queue.wait), (run, queue.run)):
+                family.add_metric(labels, _buckets(seen.process.bounds_s, histogram), histogram.sum_s)
+    yield from (started, finished, retried, requeued, crashed, wait, run)
 
 
-def _buckets(bounds_s: list[float], spread: Histogram) -> list[tuple[str, float]]:
+def _buckets(bounds_s: list[float], histogram: Histogram) -> list[tuple[str, float]]:
     """Return the histogram as Prometheus has it: each bucket counts those before it as well."""
     buckets: list[tuple[str, float]] = []
     total = 0
-    for bound, count in zip((*(f"{each:g}" for each in bounds_s), "+Inf"), spread.counts, strict=True):
+    for bound, count in zip((*(f"{each:g}" for each in bounds_s), "+Inf"), histogram.counts, strict=True):
         total += count
         buckets.append((bound, total))
     return buckets

@@ -35,7 +35,7 @@ class _Handler(Handler):
             case _:
                 self.send_error(HTTPStatus.NOT_FOUND, "there are /livez and /readyz")
                 return
-        body = json.dumps({"ok": report.ok, "facts": report.facts}).encode() + b"\n"
+        body = json.dumps({"ok": report.ok, "facts": report.checks}).encode() + b"\n"
         self.send_response(HTTPStatus.OK if report.ok else HTTPStatus.SERVICE_UNAVAILABLE)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
@@ -53,7 +53,7 @@ class ProbeServer(HttpServer):
     def __init__(self, host: str, port: int, health: Health) -> None:
         self.health = health
         self._turned = time.monotonic()
-        health.look()
+        health.run_checks()
         super().__init__(host, port, _Handler, "fogactors probe")
         self._timer = asyncio.get_running_loop().call_later(TURN_S, self._turn)
 
@@ -64,7 +64,7 @@ class ProbeServer(HttpServer):
     def _turn(self) -> None:
         self._turned = time.monotonic()
         self._timer = asyncio.get_running_loop().call_later(TURN_S, self._turn)
-        self.health.look()
+        self.health.run_checks()
 
     def close(self) -> None:
         self._timer.cancel()

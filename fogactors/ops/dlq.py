@@ -118,10 +118,10 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[Parked
 
 async def missing(store: Store, selection: Selection) -> dict[str, str]:
     """Return the selected ids that the index does not have, each with an error. Raises `StoreUnavailable`."""
-    return {id_: _no_letter(id_) for id_ in dict.fromkeys(selection.ids) if await store.letters.get(id_) is None}
+    return {id_: _missing_error(id_) for id_ in dict.fromkeys(selection.ids) if await store.letters.get(id_) is None}
 
 
-def _no_letter(id_: str) -> str:
+def _missing_error(id_: str) -> str:
     return f"there is no dead letter {id_!r}; `fogactors dlq list --state all` shows them"
 
 
@@ -135,7 +135,7 @@ CLOSE_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
-class PastEvent:
+class HistoryEntry:
     """A line of a letter's history: it was `parked`, `edited`, `replayed` or `purged`. For `edited`, `at` is when the
     letter was given up on, because letters do not store the time of an edit."""
 
@@ -161,7 +161,7 @@ class StreamReader:
         self._consumer: Consumer | None = None
         self._incoming: MemoryObjectReceiveStream[Delivery]
         self._outgoing: MemoryObjectSendStream[Delivery]
-        self._why_lost = ""
+        self._lost_reason = ""
         self._next = 0
         self._ahead: Delivery | None = None
         self._gone = range(0)
@@ -198,7 +198,7 @@ class StreamReader:
             )
         return letter
 
-    async def history(self, entry: ParkedLetter, end: int) -> list[PastEvent]:
+    async def history(self, entry: ParkedLetter, end: int) -> list[HistoryEntry]:
         """Return everything that the stream has about a letter, oldest first. Reads the stream up to the offset
         `end`."""
         return [event async for record in self._records(end) if (event := _past(record, entry.id)) is not None]
@@ -230,7 +230,7 @@ class StreamReader:
         await self._close()
         send, self._incoming = anyio.create_memory_object_stream[Delivery](PREFETCH)
         self._outgoing = send
-        self._why_lost, self._ahead = "", None
+        self._lost_reason, self._ahead = "", None
 
         def take(delivery: Delivery) -> None:
             # There is always room: unsettled deliveries are at most the prefetch.
@@ -238,7 +238,7 @@ class StreamReader:
                 send.send_nowait(delivery)
 
         def lost(why: str) -> None:
-            self._why_lost = why
+            self._lost_reason = why
             send.close()  # earlier deliveries can still be read
 
         start = "first" if isinstance(offset, str) else offset
@@ -260,7 +260,7 @@ class StreamReader:
                 "the broker is slow, or the stream was deleted and created again"
             ) from None
         except anyio.EndOfStream:
-            raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {self._why_lost}") from None
+            raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {self._lost_reason}") from None
         self._next = _offset(delivery) + 1
         await delivery.ack()
         return delivery
@@ -287,16 +287,16 @@ def _letter(record: Delivery) -> DeadLetter | None:
     return None
 
 
-def _past(record: Delivery, id_: str) -> PastEvent | None:
+def _past(record: Delivery, id_: str) -> HistoryEntry | None:
     with suppress(msgspec.MsgspecError, UnicodeError, WireError):
         if msgspec.json.decode(record.body, type=_Id).id != id_:
             return None
         if record.type == UPDATE_TYPE:
-            fate = decode(record.body, DeadLetterUpdate, record.content_type)
-            return PastEvent(fate.at, fate.state, fate.generation, f"by {fate.by}" if fate.by else "")
+            update = decode(record.body, DeadLetterUpdate, record.content_type)
+            return HistoryEntry(update.at, update.state, update.generation, f"by {update.by}" if update.by else "")
         if letter := _letter(record):
             what = "edited" if letter.revision else "parked"
-            return PastEvent(letter.last, what, letter.generation, f"{letter.reason}, {brief(letter.error)}")
+            return HistoryEntry(letter.last, what, letter.generation, f"{letter.reason}, {brief(letter.error)}")
     return None
 
 
@@ -329,7 +329,7 @@ def edited(letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] |
 BY: Final = "fogactors dlq"
 FULL_WAIT_S: Final = 60.0
 """Seconds to wait for a full queue. Then its letters fail, and those of other queues continue."""
-PURGES: Final = 50
+PURGE_CONCURRENCY: Final = 50
 """Letters that are purged at the same time: a purge only waits for the broker's confirm."""
 
 
@@ -366,7 +366,7 @@ class Operator:
         bus: Open; the caller closes it.
         store: Likewise.
         stop: Set to end after the present letter.
-        tell: Gets a line for each letter that is not done, and for each long wait.
+        report: Gets a line for each letter that is not done, and for each long wait.
         by: The name that a letter's history gives for the change.
         history: Gets a record for each task that is queued again.
     """
@@ -379,7 +379,7 @@ class Operator:
         publish_timeout_s: float = PUBLISH_TIMEOUT_S,
         full_wait_s: float = FULL_WAIT_S,
         stop: anyio.Event | None = None,
-        tell: Callable[[str], None] = lambda _: None,
+        report: Callable[[str], None] = lambda _: None,
         on_progress: Callable[[Tally], None] = lambda _: None,
         by: str = BY,
         history: HistoryWriter | None = None,
@@ -390,7 +390,7 @@ class Operator:
         self._timeout_s = publish_timeout_s
         self._full_wait_s = full_wait_s
         self._stop = stop or anyio.Event()
-        self._tell = tell
+        self._report = report
         self._by = by
         self._history = history
         self._on_progress = on_progress
@@ -401,7 +401,7 @@ class Operator:
         """Return a letter's entry in the index. Raises `DeadLetterMissing`."""
         entry = await self.store.letters.get(id_)
         if entry is None:
-            raise DeadLetterMissing(_no_letter(id_))
+            raise DeadLetterMissing(_missing_error(id_))
         return entry
 
     async def read(self, entry: ParkedLetter) -> DeadLetter:
@@ -409,7 +409,7 @@ class Operator:
         async with StreamReader(self._bus) as reader:
             return await reader.letter(entry)
 
-    async def history(self, entry: ParkedLetter) -> list[PastEvent]:
+    async def history(self, entry: ParkedLetter) -> list[HistoryEntry]:
         """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
         async with StreamReader(self._bus) as reader:
             return await reader.history(entry, max(entry.offset, await self.store.letters.position() or 0))
@@ -452,12 +452,12 @@ class Operator:
         """Mark each letter as purged: the index drops it. Its body stays in the stream until the stream's retention
         ends."""
         for error in (await missing(self.store, selection)).values():
-            self._tell(error)
+            self._report(error)
             self.tally.skipped += 1  # it may have been purged before an interruption
         async for batch in find(self.store, selection):
-            for start in range(0, len(batch), PURGES):
+            for start in range(0, len(batch), PURGE_CONCURRENCY):
                 async with anyio.create_task_group() as tasks:
-                    for entry in batch[start : start + PURGES]:
+                    for entry in batch[start : start + PURGE_CONCURRENCY]:
                         tasks.start_soon(self._attempt, entry, lambda entry=entry: self._mark(entry, "purged"))
                 if self.tally.stopped:
                     return self.tally
@@ -479,7 +479,7 @@ class Operator:
                 await anyio.sleep(0.05)
         return False
 
-    async def replay_letter(self, entry: ParkedLetter, letter: DeadLetter) -> None:
+    async def replay_one(self, entry: ParkedLetter, letter: DeadLetter) -> None:
         """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""
         replay = replay_of(letter)
         await self._publish(replay)
@@ -492,7 +492,7 @@ class Operator:
     async def _each(self, selection: Selection, act: Callable[[StreamReader, ParkedLetter], Awaitable[None]]) -> Tally:
         """Call `act` for one letter after the other."""
         for id_, error in (await missing(self.store, selection)).items():
-            self._tell(error)
+            self._report(error)
             self.tally.failed[id_] = error
         async with StreamReader(self._bus) as reader:
             async for batch in find(self.store, selection):
@@ -513,12 +513,12 @@ class Operator:
             return
         except _Skipped as skipped:
             self.tally.skipped += 1
-            self._tell(f"dead letter {entry.id!r} {skipped}")
+            self._report(f"dead letter {entry.id!r} {skipped}")
         except (BusUnavailable, AccessRefused, StoreError):
             raise
         except FogError as error:
             self.tally.failed[entry.id] = str(error)
-            self._tell(str(error) if entry.id in str(error) else f"dead letter {entry.id!r}: {error}")
+            self._report(str(error) if entry.id in str(error) else f"dead letter {entry.id!r}: {error}")
         else:
             self.tally.done += 1
         self._on_progress(self.tally)
@@ -539,20 +539,20 @@ class Operator:
             record = await self.store.result(letter.task_id)
             last = max(record.generation if record is not None else 0, now.living)
             letter = replace(letter, generation=max(last, letter.generation))
-        await self.replay_letter(now, letter)
+        await self.replay_one(now, letter)
 
     async def _mark(self, entry: ParkedLetter, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # The stream comes first: the index can be rebuilt from it.
         at = self.store.clock.now()
-        fate = DeadLetterUpdate(
+        update = DeadLetterUpdate(
             id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
         )
         try:
-            await publish_update(self._bus, fate, timeout=self._timeout_s)
+            await publish_update(self._bus, update, timeout=self._timeout_s)
         except (Unroutable, QueueFull) as error:
             # This ends the command, or the next letters would be published and not marked either.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
-        await self.store.letters.mark(fate)
+        await self.store.letters.mark(update)
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:
@@ -569,7 +569,9 @@ class Operator:
                         f"the queue for {where!r} has no room; replay the rest later with the same command"
                     ) from error
                 if not tries:
-                    self._tell(f"the queue for {where!r} has no room: waiting for it, {self._full_wait_s:g} s at most")
+                    self._report(
+                        f"the queue for {where!r} has no room: waiting for it, {self._full_wait_s:g} s at most"
+                    )
                 await self._wait(self._backoff.delay(tries, random.Random()))  # noqa: S311 - jitter
                 tries += 1
             else:

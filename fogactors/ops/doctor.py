@@ -43,7 +43,7 @@ class Installation(Struct, frozen=True, kw_only=True):
     """
 
     settings: Settings
-    facts: SystemStatus
+    snapshot: SystemStatus
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] | None = None
     limit_mb: int | None = None
@@ -52,15 +52,15 @@ class Installation(Struct, frozen=True, kw_only=True):
 
 async def read_installation(settings: Settings) -> Installation:
     """Ask the broker and the store. Raises what `read_status` raises."""
-    facts, limit_mb = await read_status(settings), memory_limit_mb()
-    if is_up(settings) or facts.broker.error:
-        return Installation(settings=settings, facts=facts, limit_mb=limit_mb)
+    snapshot, limit_mb = await read_status(settings), memory_limit_mb()
+    if is_up(settings) or snapshot.broker.error:
+        return Installation(settings=settings, snapshot=snapshot, limit_mb=limit_mb)
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] | None = None
     unchecked: list[str] = []
-    if not (facts.store.sync or facts.store.error):
+    if not (snapshot.store.sync or snapshot.store.error):
         unchecked.append(
-            f"{'appendfsync' if facts.store.eviction else 'settings'} of Redis, which this user may not read"
+            f"{'appendfsync' if snapshot.store.eviction else 'settings'} of Redis, which this user may not read"
         )
     try:
         async with open_management(settings) as management:
@@ -75,7 +75,7 @@ async def read_installation(settings: Settings) -> Installation:
             unchecked.append(f"permissions: {error}")
     return Installation(
         settings=settings,
-        facts=facts,
+        snapshot=snapshot,
         differences=differences,
         rights=rights,
         limit_mb=limit_mb,
@@ -86,7 +86,7 @@ async def read_installation(settings: Settings) -> Installation:
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: first what keeps the installation from working, then its settings."""
     # Dead letters are failures of the application, not of the installation.
-    now = [problem for rule in STATUS_RULES if rule is not dead_letters for problem in rule(setup.facts)]
+    now = [problem for rule in STATUS_RULES if rule is not dead_letters for problem in rule(setup.snapshot)]
     return now + [problem for rule in RULES for problem in rule(setup)]
 
 
@@ -94,7 +94,7 @@ def findings_of(setup: Installation) -> list[Problem]:
 
 
 def redis_evicts(setup: Installation) -> Iterator[Problem]:
-    eviction = setup.facts.store.eviction
+    eviction = setup.snapshot.store.eviction
     if eviction not in (None, "noeviction"):
         yield Problem(
             f"Redis may throw data away when its memory is full: maxmemory-policy is {eviction}",
@@ -103,8 +103,8 @@ def redis_evicts(setup: Installation) -> Iterator[Problem]:
         )
 
 
-def redis_keeps_nothing(setup: Installation) -> Iterator[Problem]:
-    if setup.facts.store.keeps is False:
+def redis_not_persistent(setup: Installation) -> Iterator[Problem]:
+    if setup.snapshot.store.append_only is False:
         yield Problem(
             "Redis does not write its data to disk: appendonly is no",
             "After a restart of Redis all results are gone, and tasks may run twice.",
@@ -113,8 +113,8 @@ def redis_keeps_nothing(setup: Installation) -> Iterator[Problem]:
 
 
 def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
-    store = setup.facts.store
-    if store.keeps and store.sync not in (None, "always"):
+    store = setup.snapshot.store
+    if store.append_only and store.sync not in (None, "always"):
         yield Problem(
             f"Redis answers before its data is on disk: appendfsync is {store.sync}",
             "A crash of Redis loses the results of up to three seconds.",
@@ -123,7 +123,7 @@ def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
 
 
 def history_too_large(setup: Installation) -> Iterator[Problem]:
-    store, history = setup.facts.store, setup.settings.history
+    store, history = setup.snapshot.store, setup.settings.history
     if history.keep_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
             f"the history may take {history.max_mb} MiB, and Redis has {store.max_mb:g}",
@@ -135,8 +135,8 @@ def history_too_large(setup: Installation) -> Iterator[Problem]:
 # -- RabbitMQ
 
 
-def version_with_traps(setup: Installation) -> Iterator[Problem]:
-    kind, _, text = setup.facts.broker.kind.partition(" ")
+def problematic_version(setup: Installation) -> Iterator[Problem]:
+    kind, _, text = setup.snapshot.broker.kind.partition(" ")
     numbers = text.split(".")
     if kind != "RabbitMQ" or not all(number.isdecimal() for number in numbers[:2]):
         return
@@ -156,7 +156,7 @@ def version_with_traps(setup: Installation) -> Iterator[Problem]:
         )
 
 
-def tasks_taken_back_early(setup: Installation) -> Iterator[Problem]:
+def consumer_timeout_too_short(setup: Installation) -> Iterator[Problem]:
     changed = [each for each in setup.differences if _kind(each) == "timeout"]
     if changed:
         found = "its default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
@@ -169,24 +169,24 @@ def tasks_taken_back_early(setup: Installation) -> Iterator[Problem]:
 
 
 def operator_policy(setup: Installation) -> Iterator[Problem]:
-    for todo, changed in _by_cure(setup, "operator").items():
+    for todo, changed in _group_by_fix(setup, "operator").items():
         yield Problem(
-            f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].fact}",
+            f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].summary}",
             "Messages may vanish or be refused though our own policies are right.",
             todo,
         )
 
 
-def other_topology(setup: Installation) -> Iterator[Problem]:
-    for todo, changed in _by_cure(setup, "other").items():
+def topology_differs(setup: Installation) -> Iterator[Problem]:
+    for todo, changed in _group_by_fix(setup, "other").items():
         yield Problem(
-            f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].fact}",
+            f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].summary}",
             "Workers may refuse to start, or queues have other limits than you think (`fogactors topology diff`).",
             todo,
         )
 
 
-def _by_cure(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
+def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
     """Group the differences of one kind by what ends them: `topology apply` removes nothing that others have made."""
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
     groups: dict[str, list[Difference]] = {}
@@ -242,13 +242,13 @@ def container_too_small(setup: Installation) -> Iterator[Problem]:
 
 RULES: Final[tuple[Callable[[Installation], Iterator[Problem]], ...]] = (
     redis_evicts,
-    redis_keeps_nothing,
+    redis_not_persistent,
     redis_syncs_late,
     history_too_large,
-    version_with_traps,
-    tasks_taken_back_early,
+    problematic_version,
+    consumer_timeout_too_short,
     operator_policy,
-    other_topology,
+    topology_differs,
     missing_permission,
     container_too_small,
 )

@@ -32,10 +32,10 @@ def main(words: list[str]) -> int | None:
     address = plain_address(os.environ)
     if address is None:
         return None
-    answer = ask(words[0], *address)
-    for line in lines(answer):
+    response = ask(words[0], *address)
+    for line in lines(response):
         print(printable(line))
-    return 0 if answer["ok"] else 1
+    return 0 if response["ok"] else 1
 
 
 def plain_address(env: Mapping[str, str]) -> tuple[str, int] | None:
@@ -75,14 +75,14 @@ def ask(question: str, host: str, port: int, timeout: float = TIMEOUT_S) -> dict
             connection.sendall(f"GET /{question} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
             with connection.makefile("rb") as stream:
                 head, _, body = stream.read().partition(b"\r\n\r\n")
-        answer = json.loads(body)
-        return {"ok": bool(answer["ok"]) and b" 200 " in head.split(b"\r\n", 1)[0], "facts": dict(answer["facts"])}
+        response = json.loads(body)
+        return {"ok": bool(response["ok"]) and b" 200 " in head.split(b"\r\n", 1)[0], "facts": dict(response["facts"])}
     except (OSError, ValueError, KeyError, TypeError) as error:
         what = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
         return {"ok": False, "facts": {"probe": f"no answer from {host}:{port}: {what}"}}
 
 
-def lines(answer: Mapping[str, Any]) -> list[str]:
+def lines(response: Mapping[str, Any]) -> list[str]:
     """Return the answer as text: `ok`, or a line for each problem."""
-    wrong = [f"{name}: {text}" for name, text in answer["facts"].items() if text != "ok"]
-    return wrong or ["ok" if answer["ok"] else "not ok"]
+    wrong = [f"{name}: {text}" for name, text in response["facts"].items() if text != "ok"]
+    return wrong or ["ok" if response["ok"] else "not ok"]

@@ -36,42 +36,42 @@ class Problem(Struct, frozen=True):
     todo: str
 
 
-def problems_of(facts: SystemStatus) -> list[Problem]:
+def problems_of(snapshot: SystemStatus) -> list[Problem]:
     """Return all problems, the most urgent first."""
-    return [problem for rule in RULES for problem in rule(facts)]
+    return [problem for rule in RULES for problem in rule(snapshot)]
 
 
 # -- the broker
 
 
-def broker_down(facts: SystemStatus) -> Iterator[Problem]:
-    if facts.broker.error:
+def broker_down(snapshot: SystemStatus) -> Iterator[Problem]:
+    if snapshot.broker.error:
         yield Problem(
-            facts.broker.error,
+            snapshot.broker.error,
             "Nobody can submit a task. Workers wait, and go on when it is back. What was confirmed is kept.",
             "rabbitmq-diagnostics check_running    (on the broker's machine)",
         )
 
 
-def broker_short_of_memory_or_disk(facts: SystemStatus) -> Iterator[Problem]:
-    for node in facts.broker.nodes:
+def broker_alarm(snapshot: SystemStatus) -> Iterator[Problem]:
+    for node in snapshot.broker.nodes:
         for alarm in node.alarms:
-            look = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
+            hint = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
             yield Problem(
                 f"{node.name} is short of {alarm}",
                 "The whole broker takes no messages until there is room again: submits wait, and then fail.",
-                f"{look}    (on its machine)",
+                f"{hint}    (on its machine)",
             )
-    if facts.queues and facts.queues.trouble:
+    if snapshot.queues and snapshot.queues.journal_error:
         yield Problem(
-            f"`fogactors up` cannot write its data: {facts.queues.trouble}",
+            f"`fogactors up` cannot write its data: {snapshot.queues.journal_error}",
             "Submits fail until it can. Running tasks go on.",
             "df -h    (is the disk full?)",
         )
 
 
-def cluster_member_down(facts: SystemStatus) -> Iterator[Problem]:
-    nodes = facts.broker.nodes
+def cluster_member_down(snapshot: SystemStatus) -> Iterator[Problem]:
+    nodes = snapshot.broker.nodes
     down = [node.name for node in nodes if not node.running]
     left = len(nodes) - len(down)
     if down:
@@ -85,31 +85,31 @@ def cluster_member_down(facts: SystemStatus) -> Iterator[Problem]:
 # -- the store
 
 
-def store_down(facts: SystemStatus) -> Iterator[Problem]:
-    if facts.store.error:
+def store_down(snapshot: SystemStatus) -> Iterator[Problem]:
+    if snapshot.store.error:
         yield Problem(
-            facts.store.error,
+            snapshot.store.error,
             f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING} until the store is back.",
             "redis-cli ping    (on its machine)",
         )
 
 
-def store_takes_no_writes(facts: SystemStatus) -> Iterator[Problem]:
-    store = facts.store
-    if not store.refusal:
+def store_read_only(snapshot: SystemStatus) -> Iterator[Problem]:
+    store = snapshot.store
+    if not store.write_error:
         return
     means = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
-    if "READONLY" in store.refusal or store.role == "slave":
-        yield Problem(f"the store at {store.place} is a replica", means, "let [store] url lead to the master")
-    elif "OOM" in store.refusal or "maxmemory" in store.refusal:
-        yield Problem(f"the store at {store.place} is full", means, "redis-cli CONFIG SET maxmemory SIZE")
+    if "READONLY" in store.write_error or store.role == "slave":
+        yield Problem(f"the store at {store.address} is a replica", means, "let [store] url lead to the master")
+    elif "OOM" in store.write_error or "maxmemory" in store.write_error:
+        yield Problem(f"the store at {store.address} is full", means, "redis-cli CONFIG SET maxmemory SIZE")
     else:
-        yield Problem(f"the store takes no writes: {store.refusal}", means, "redis-cli INFO persistence")
+        yield Problem(f"the store takes no writes: {store.write_error}", means, "redis-cli INFO persistence")
 
 
-def store_nearly_full(facts: SystemStatus) -> Iterator[Problem]:
-    store = facts.store
-    if store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb and not store.refusal:
+def store_nearly_full(snapshot: SystemStatus) -> Iterator[Problem]:
+    store = snapshot.store
+    if store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb and not store.write_error:
         yield Problem(
             f"the store has {store.used_mb:g} of its {store.max_mb:g} MiB in use",
             "When it is full it takes no results.",
@@ -120,20 +120,20 @@ def store_nearly_full(facts: SystemStatus) -> Iterator[Problem]:
 # -- queues
 
 
-def no_topology(facts: SystemStatus) -> Iterator[Problem]:
-    queues = facts.queues
+def no_topology(snapshot: SystemStatus) -> Iterator[Problem]:
+    queues = snapshot.queues
     if queues and not queues.note and all(queue.name != DLQ for queue in queues.queues):
         yield Problem(
             f"the broker has no queue {DLQ}", "It is not prepared: workers do not start.", "fogactors topology apply"
         )
 
 
-def no_worker(facts: SystemStatus) -> Iterator[Problem]:
+def no_worker(snapshot: SystemStatus) -> Iterator[Problem]:
     """Find queues from which nobody takes what waits, by the command that would."""
     found: dict[str, list[QueueState]] = {}
-    for queue in _of_applications(facts):
-        if queue.ready and not queue.consumers and not queue.is_paused and not _is_helped(queue, facts):
-            found.setdefault(_worker_command(queue, facts.tiers), []).append(queue)
+    for queue in _application_queues(snapshot):
+        if queue.ready and not queue.consumers and not queue.is_paused and not _is_helped(queue, snapshot):
+            found.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)
         yield Problem(
@@ -144,8 +144,8 @@ def no_worker(facts: SystemStatus) -> Iterator[Problem]:
         )
 
 
-def no_matching_worker(facts: SystemStatus) -> Iterator[Problem]:
-    if beats := [beat for beat in facts.processes or () if beat.unknown]:
+def no_matching_worker(snapshot: SystemStatus) -> Iterator[Problem]:
+    if beats := [beat for beat in snapshot.processes or () if beat.unknown]:
         names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
         nodes = ", ".join(sorted({beat.node for beat in beats}))
         yield Problem(
@@ -156,8 +156,8 @@ def no_matching_worker(facts: SystemStatus) -> Iterator[Problem]:
         )
 
 
-def queue_paused(facts: SystemStatus) -> Iterator[Problem]:
-    for queue in _of_applications(facts):
+def queue_paused(snapshot: SystemStatus) -> Iterator[Problem]:
+    for queue in _application_queues(snapshot):
         if queue.is_paused and queue.ready:
             yield Problem(
                 f"{queue.name} is paused, and {_count(queue.ready, 'task')} {_waits(queue.ready)} in it",
@@ -166,8 +166,8 @@ def queue_paused(facts: SystemStatus) -> Iterator[Problem]:
             )
 
 
-def queue_full(facts: SystemStatus) -> Iterator[Problem]:
-    for queue in _of_applications(facts):
+def queue_full(snapshot: SystemStatus) -> Iterator[Problem]:
+    for queue in _application_queues(snapshot):
         limit = queue.max_length
         if limit is None or queue.ready < NEAR * limit:
             continue
@@ -179,12 +179,12 @@ def queue_full(facts: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
             f"{means} It needs more workers.",
-            _worker_command(queue, facts.tiers),
+            _worker_command(queue, snapshot.tiers),
         )
 
 
-def results_pending(facts: SystemStatus) -> Iterator[Problem]:
-    queue = _queue(facts, RESULTS_PENDING)
+def results_pending(snapshot: SystemStatus) -> Iterator[Problem]:
+    queue = _queue(snapshot, RESULTS_PENDING)
     if queue and queue.ready:
         is_reaped = queue.consumers > 0
         yield Problem(
@@ -198,8 +198,8 @@ def results_pending(facts: SystemStatus) -> Iterator[Problem]:
 # -- dead letters
 
 
-def no_reaper(facts: SystemStatus) -> Iterator[Problem]:
-    queue = _queue(facts, DLQ)
+def no_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
+    queue = _queue(snapshot, DLQ)
     if queue and not queue.consumers:
         wait = f" {_count(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
         yield Problem(
@@ -209,12 +209,12 @@ def no_reaper(facts: SystemStatus) -> Iterator[Problem]:
         )
 
 
-def dead_letters(facts: SystemStatus) -> Iterator[Problem]:
-    letters = facts.letters
+def dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:
+    letters = snapshot.letters
     if letters and letters.last:
         last = letters.last
         yield Problem(
-            f"{_count(letters.parked, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
+            f"{_count(letters.count, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
             f"{last.error or last.reason}",
             "These were given up on. Look at them, then replay or purge them.",
             "fogactors dlq list",
@@ -224,8 +224,8 @@ def dead_letters(facts: SystemStatus) -> Iterator[Problem]:
 # -- processes
 
 
-def wrong_clock(facts: SystemStatus) -> Iterator[Problem]:
-    skews = {beat.node: beat.clock_skew_s for beat in facts.processes or () if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
+def clock_skew(snapshot: SystemStatus) -> Iterator[Problem]:
+    skews = {beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
     for node, skew_s in skews.items():
         yield Problem(
             f"the clock of {node} is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's",
@@ -236,10 +236,10 @@ def wrong_clock(facts: SystemStatus) -> Iterator[Problem]:
 
 RULES: Final[tuple[Callable[[SystemStatus], Iterator[Problem]], ...]] = (
     broker_down,
-    broker_short_of_memory_or_disk,
+    broker_alarm,
     cluster_member_down,
     store_down,
-    store_takes_no_writes,
+    store_read_only,
     store_nearly_full,
     no_topology,
     no_worker,
@@ -249,20 +249,20 @@ RULES: Final[tuple[Callable[[SystemStatus], Iterator[Problem]], ...]] = (
     results_pending,
     no_reaper,
     dead_letters,
-    wrong_clock,
+    clock_skew,
 )
 
 
 # -- queues and their workers
 
 
-def _queue(facts: SystemStatus, name: str) -> QueueState | None:
-    return next((queue for queue in facts.queues.queues if queue.name == name), None) if facts.queues else None
+def _queue(snapshot: SystemStatus, name: str) -> QueueState | None:
+    return next((queue for queue in snapshot.queues.queues if queue.name == name), None) if snapshot.queues else None
 
 
-def _of_applications(facts: SystemStatus) -> list[QueueState]:
+def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
     """Return the queues whose messages somebody has to take, without those of the reaper and of single processes."""
-    queues = facts.queues.queues if facts.queues else ()
+    queues = snapshot.queues.queues if snapshot.queues else ()
     others = (DLQ, RESULTS_PENDING)
     return [
         queue
@@ -271,7 +271,7 @@ def _of_applications(facts: SystemStatus) -> list[QueueState]:
     ]
 
 
-def _place(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
+def _service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
     """Return the service and the tier whose tasks a queue holds; an empty service: tasks of none. `None`: it is another
     queue."""
     light = tiers[0]
@@ -281,30 +281,30 @@ def _place(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
         )
         tier = next((tier for tier in tiers[1:] if name.endswith(f".{tier}")), light)
         return name.removesuffix(f".{tier}") if tier != light else name, tier
-    places = {task_queue(priority, tier, light): tier for tier in tiers for priority in PRIORITIES}
-    return ("", places[queue]) if queue in places else None
+    targets = {task_queue(priority, tier, light): tier for tier in tiers for priority in PRIORITIES}
+    return ("", targets[queue]) if queue in targets else None
 
 
 def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
-    place = _place(queue.name, tiers)
-    if place is None:
+    target = _service_and_tier(queue.name, tiers)
+    if target is None:
         return f"start the program that reads {queue.name}"
-    service, tier = place
+    service, tier = target
     if not service:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
     option = () if tier == tiers[0] else ("--tier", tier)
     return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # any client may name a queue
 
 
-def _is_helped(queue: QueueState, facts: SystemStatus) -> bool:
+def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
     """Return whether a larger tier takes these tasks. Its executor reads the queue only while it has free slots."""
-    place = _place(queue.name, facts.tiers)
-    if place is None:
+    target = _service_and_tier(queue.name, snapshot.tiers)
+    if target is None:
         return False
-    service, tier = place
-    larger = facts.tiers[facts.tiers.index(tier) + 1 :]
+    service, tier = target
+    larger = snapshot.tiers[snapshot.tiers.index(tier) + 1 :]
     served: set[str] = set()
-    for beat in facts.processes or ():
+    for beat in snapshot.processes or ():
         if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
             served.update((beat.tier or "").split(","))
     return tier not in served and not served.isdisjoint(larger)  # its own executor reads it always, unless paused

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import anyio
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fogactors.bus.base import Message
@@ -40,7 +40,7 @@ from fogactors.wire.work import work_delay_queue, work_queue
 QUEUES: Final = "fogactors.queues"
 """The service of a `fogactors up` that measures its queues."""
 MEASURE_S: Final = 1.0
-ANSWER_S: Final = 10.0
+REPLY_TIMEOUT_S: Final = 10.0
 PAUSED_S: Final = 1.0
 """Time for the store to say which queues are paused. The queues are shown without it, too."""
 AGED: Final = 20
@@ -114,13 +114,13 @@ class Queues(Struct, frozen=True, kw_only=True):
     Attributes:
         delayed: Messages whose delay runs. They are in queues for all, so which one they come back to is unknown.
         note: Why some fields are unknown; empty: none is.
-        trouble: Why the broker of a `fogactors up` takes no messages, such as a full disk; empty: it does.
+        journal_error: Why the broker of a `fogactors up` takes no messages, such as a full disk; empty: it does.
     """
 
     queues: tuple[QueueState, ...]
     delayed: int = 0
     note: str = ""
-    trouble: str = ""
+    journal_error: str = field(default="", name="trouble")
 
 
 def is_up(settings: Settings) -> bool:
@@ -135,14 +135,14 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         BusUnavailable: The broker does not answer.
         AccessRefused: It refuses the login.
     """
-    note = trouble = ""
+    note = journal_error = ""
     settings, paused = clients.settings, frozenset[str]()
     try:
         if is_up(settings):
-            measured = await _of_up(settings.bus.url)
-            found, trouble = measured.queues, measured.trouble
+            measured = await _read_embedded(settings.bus.url)
+            found, journal_error = measured.queues, measured.journal_error
         else:
-            found = await _of_rabbitmq(settings)
+            found = await _read_rabbitmq(settings)
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
         found, note = await _by_declares(clients, names), f"the other columns are unknown: {error}"
     system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
@@ -153,7 +153,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     if names:
         queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
         delayed = 0
-    return Queues(queues=queues, delayed=delayed, note=note, trouble=trouble)
+    return Queues(queues=queues, delayed=delayed, note=note, journal_error=journal_error)
 
 
 def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
@@ -208,7 +208,7 @@ async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str
 # -- RabbitMQ
 
 
-async def _of_rabbitmq(settings: Settings) -> list[QueueState]:
+async def _read_rabbitmq(settings: Settings) -> list[QueueState]:
     async with open_management(settings) as management:
         rows = await management.queues()
         if rows and not any("messages_ready" in row for row in rows):
@@ -292,10 +292,10 @@ class Measure(Struct, frozen=True):
 
 
 class Measured(Struct, frozen=True):
-    """The answer. `trouble` is as in `Queues`."""
+    """The answer. `journal_error` is as in `Queues`."""
 
     queues: list[QueueState]
-    trouble: str
+    journal_error: str = field(name="trouble")
 
 
 @asynccontextmanager
@@ -303,15 +303,15 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
     """Measure the queues of a broker when a command calls for it."""
 
     async def measure(request: Measure) -> Measured:
-        before, began = broker.depths(), anyio.current_time()
+        before, started_at = broker.depths(), anyio.current_time()
         await anyio.sleep(request.seconds)
-        passed_s = anyio.current_time() - began
+        passed_s = anyio.current_time() - started_at
         # This call itself would be seen in the queues of such calls.
         depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
         queues = [it if it.is_feed else replace(it, oldest_s=_waited_s(broker.head(it.name))) for it in queues]
         queues = _with_consumers(queues, broker.consumers())
-        return Measured(queues, broker.journal.trouble if broker.journal else "")
+        return Measured(queues, broker.journal.last_error if broker.journal else "")
 
     async with RPCServer(session, QUEUES, concurrency=100) as server:
         server.register_handler(measure)
@@ -355,6 +355,6 @@ def _length(depth: QueueDepth) -> int:
     return depth.ready + depth.unsettled + depth.stalled
 
 
-async def _of_up(url: str) -> Measured:
+async def _read_embedded(url: str) -> Measured:
     async with RPCClient(url, name="fogactors queues") as client:
-        return await client.call(QUEUES, Measure(), returns=Measured, timeout=ANSWER_S)
+        return await client.call(QUEUES, Measure(), returns=Measured, timeout=REPLY_TIMEOUT_S)

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 import anyio
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fogactors.bus import Bus
 from fogactors.config.settings import Settings
@@ -45,13 +45,13 @@ class BrokerStatus(Struct, frozen=True, kw_only=True):
     """The broker.
 
     Attributes:
-        place: Its hosts, and the virtual host or the database.
+        address: Its hosts, and the virtual host or the database.
         kind: The program and its version.
         error: Why it cannot be reached; empty: it can.
         nodes: The members of the cluster; empty: unknown, or `fogactors up`.
     """
 
-    place: str
+    address: str = field(name="place")
     kind: str = ""
     error: str = ""
     nodes: tuple[BrokerNode, ...] = ()
@@ -61,26 +61,26 @@ class StoreStatus(Struct, frozen=True, kw_only=True):
     """The store.
 
     Attributes:
-        place: Its hosts, and the virtual host or the database.
+        address: Its hosts, and the virtual host or the database.
         kind: The program and its version.
         error: Why it cannot be reached; empty: it can.
-        refusal: Why it takes no writes; empty: it does.
+        write_error: Why it takes no writes; empty: it does.
         role: `master` or `slave`, as Redis says; `None`: unknown, as in the other fields.
         used_mb, max_mb: Its memory, and how much it may take; 0: as much as there is.
         eviction: Redis' `maxmemory-policy`.
-        keeps: Redis' `appendonly`: whether it writes its data to disk.
+        append_only: Redis' `appendonly`: whether it writes its data to disk.
         sync: Redis' `appendfsync`.
     """
 
-    place: str
+    address: str = field(name="place")
     kind: str = ""
     error: str = ""
-    refusal: str = ""
+    write_error: str = field(default="", name="refusal")
     role: str | None = None
     used_mb: float | None = None
     max_mb: float | None = None
     eviction: str | None = None
-    keeps: bool | None = None
+    append_only: bool | None = field(default=None, name="keeps")
     sync: str | None = None
 
 
@@ -90,7 +90,7 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
     `errors`: the newest letter of each of the last tasks that had one. `position`: of the index.
     """
 
-    parked: int = 0
+    count: int = field(default=0, name="parked")
     last: ParkedLetter | None = None
     position: int | None = None
     errors: tuple[ParkedLetter, ...] = ()
@@ -149,7 +149,7 @@ async def read_status(
     )
 
 
-def _place(url: str) -> str:
+def _address(url: str) -> str:
     """Return a URL without its login and its options."""
     return url.partition("://")[2].rpartition("@")[2].partition("?")[0]
 
@@ -159,23 +159,23 @@ def _place(url: str) -> str:
 
 async def _read_broker(clients: Clients) -> tuple[BrokerStatus, Queues | None]:
     settings = clients.settings
-    place = _place(settings.bus.url)
+    address = _address(settings.bus.url)
     try:
         bus = await clients.open_bus()
         version = ".".join(map(str, bus.version))
         queues = await read_queues(clients)
     except BusUnavailable as error:
-        return BrokerStatus(place=place, error=str(error)), None
+        return BrokerStatus(address=address, error=str(error)), None
     if is_up(settings):
-        return BrokerStatus(place=place, kind=UP), queues
+        return BrokerStatus(address=address, kind=UP), queues
     try:
         async with open_management(settings) as management:
             rows = await management.nodes()
     except (BusUnavailable, AccessRefused):  # the note of the queues says why
-        return BrokerStatus(place=place, kind=f"RabbitMQ {version}"), queues
+        return BrokerStatus(address=address, kind=f"RabbitMQ {version}"), queues
     version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
     nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
-    return BrokerStatus(place=place, kind=f"RabbitMQ {version}", nodes=nodes), queues
+    return BrokerStatus(address=address, kind=f"RabbitMQ {version}", nodes=nodes), queues
 
 
 def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
@@ -192,41 +192,41 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 async def _read_store(
     clients: Clients, known: DeadLetterSummary | None
 ) -> tuple[StoreStatus, datetime, tuple[Heartbeat, ...] | None, DeadLetterSummary | None]:
-    place, at = _place(clients.settings.store.url), datetime.now(UTC)
+    address, at = _address(clients.settings.store.url), datetime.now(UTC)
     processes: tuple[Heartbeat, ...] | None = None
     letters: DeadLetterSummary | None = None
     try:
         store = await clients.open_store()
         at = store.clock.now()
-        facts = await _describe(store, place, is_up(clients.settings))
+        status = await _describe(store, address, is_up(clients.settings))
         with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
             processes = tuple(await store.beats())
-            letters = await _read_letters(store, known)
+            letters = await _read_dead_letters(store, known)
     except StoreUnavailable as error:
-        facts = StoreStatus(place=place, error=str(error))
-    return facts, at, processes, letters
+        status = StoreStatus(address=address, error=str(error))
+    return status, at, processes, letters
 
 
-async def _describe(store: Store, place: str, is_of_up: bool) -> StoreStatus:
-    refusal = ""
+async def _describe(store: Store, address: str, is_embedded: bool) -> StoreStatus:
+    write_error = ""
     try:
         await store.check_writable()
     except StoreUnavailable as error:
-        refusal = str(error)
-    if is_of_up:
-        return StoreStatus(place=place, kind=UP, refusal=refusal)
+        write_error = str(error)
+    if is_embedded:
+        return StoreStatus(address=address, kind=UP, write_error=write_error)
     from fogactors.store.client import RedisStore  # here, for what its library costs
 
     info = await store.describe() if isinstance(store, RedisStore) else {}
     return StoreStatus(
-        place=place,
+        address=address,
         kind=f"Redis {info.get('redis_version', '')}".strip(),
-        refusal=refusal,
+        write_error=write_error,
         role=info.get("role"),
         used_mb=_mb(info.get("used_memory")),
         max_mb=_mb(info.get("maxmemory")),
         eviction=info.get("maxmemory_policy"),
-        keeps=bool(info["aof_enabled"]) if "aof_enabled" in info else None,
+        append_only=bool(info["aof_enabled"]) if "aof_enabled" in info else None,
         sync=info.get("appendfsync"),
     )
 
@@ -235,13 +235,13 @@ def _mb(size: int | None) -> float | None:
     return None if size is None else round(size / MIB, 1)
 
 
-async def _read_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
+async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
     position = await store.letters.position()
     if known is not None and known.position == position:  # reading all letters takes a while
         return known
-    parked, newest = 0, dict[str | None, ParkedLetter]()
+    count, newest = 0, dict[str | None, ParkedLetter]()
     async for letters in find(store, Selection()):
-        parked += len(letters)
+        count += len(letters)
         newest |= {letter.name: letter for letter in letters}
     errors = tuple(sorted(newest.values(), key=lambda letter: -letter.offset)[:LAST_ERRORS])
-    return DeadLetterSummary(parked=parked, last=errors[0] if errors else None, position=position, errors=errors)
+    return DeadLetterSummary(count=count, last=errors[0] if errors else None, position=position, errors=errors)

@@ -18,7 +18,7 @@ from fogactors.config.topology import topology_of
 from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.wire.topology import Topology
 
-LOOK_S: Final = 3.0
+HOST_TIMEOUT_S: Final = 3.0
 """Time for a broker's first answer, where another one may be asked."""
 
 
@@ -27,7 +27,7 @@ class Applied:
     """The result of `apply_topology`: the number of repaired differences, and those that are left."""
 
     topology: Topology
-    mended: int
+    applied: int
     left: list[Difference]
 
 
@@ -49,8 +49,8 @@ def _management_urls(settings: Settings) -> list[str]:
     scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
     login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
     query = f"?{urlencode(broker.options)}" if broker.options else ""
-    places = [f"[{host}]" if ":" in host else host for host, _ in broker.hosts]
-    return [f"{scheme}://{login}@{place}:{port}{query}" for place in places]
+    addresses = [f"[{host}]" if ":" in host else host for host, _ in broker.hosts]
+    return [f"{scheme}://{login}@{address}:{port}{query}" for address in addresses]
 
 
 @asynccontextmanager
@@ -65,13 +65,13 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
     for url in urls:
         async with Management.open(url, vhost) as management:
             try:
-                with anyio.fail_after(LOOK_S):
+                with anyio.fail_after(HOST_TIMEOUT_S):
                     await management.check_login()
             except (BusUnavailable, TimeoutError) as error:
                 if url != urls[-1]:
                     continue
                 if isinstance(error, TimeoutError):
-                    text = f"{management} did not answer within {LOOK_S:g} s; is [bus] management_url right?"
+                    text = f"{management} did not answer within {HOST_TIMEOUT_S:g} s; is [bus] management_url right?"
                     raise BusUnavailable(text) from None
                 raise
             yield management

@@ -90,7 +90,7 @@ def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> 
     An unavailable broker is no bug, so the tree pauses instead of failing.
     """
     state = LinkState()
-    context.health.ready(f"broker/{id}", lambda: None if bus.is_open else f"not connected: {state.trouble}")
+    context.health.ready(f"broker/{id}", lambda: None if bus.is_open else f"not connected: {state.error}")
     return SupervisorSpec(
         id=id,
         strategy="rest_for_one",

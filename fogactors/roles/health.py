@@ -20,7 +20,7 @@ from fogactors.store.types import Store
 Check = Callable[[], str | None]
 """Returns the problem in a few words; `None`: there is none."""
 
-Question = Literal["livez", "readyz"]
+ProbeKind = Literal["livez", "readyz"]
 
 OK: Final = "ok"
 LOOP: Final = "loop"
@@ -32,13 +32,13 @@ STORE_TIMEOUT_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The answer to a probe. `facts` maps the name of each check to `ok` or its problem."""
+    """The answer to a probe. `checks` maps the name of each check to `ok` or its problem."""
 
-    facts: dict[str, str]
+    checks: dict[str, str]
 
     @property
     def ok(self) -> bool:
-        return all(text == OK for text in self.facts.values())
+        return all(text == OK for text in self.checks.values())
 
 
 class Health:
@@ -60,20 +60,20 @@ class Health:
         """Add a check, or replace the one of this name."""
         self._checks[name] = check
 
-    def look(self) -> None:
+    def run_checks(self) -> None:
         """Run all checks, on the event loop."""
-        self._results = {name: _answer(check) for name, check in self._checks.items()}
+        self._results = {name: _run_check(check) for name, check in self._checks.items()}
 
-    def report(self, question: Question, silent_s: float) -> Report:
+    def report(self, question: ProbeKind, silent_s: float) -> Report:
         """Return the last results, from any thread. `silent_s`: seconds since the loop has turned."""
-        facts = {LOOP: OK if silent_s < self.dead_s else f"it has not turned for {silent_s:.0f} s"}
+        checks = {LOOP: OK if silent_s < self.dead_s else f"it has not turned for {silent_s:.0f} s"}
         if question == "readyz":
             # A check that has not run yet must not count as passed.
-            facts |= {PROGRAM: self.program} | dict.fromkeys(tuple(self._checks), "not asked yet") | self._results
-        return Report(facts)
+            checks |= {PROGRAM: self.program} | dict.fromkeys(tuple(self._checks), "not asked yet") | self._results
+        return Report(checks)
 
 
-def _answer(check: Check) -> str:
+def _run_check(check: Check) -> str:
     try:
         return check() or OK
     except Exception as error:  # a check that fails itself must not hide the others
@@ -88,19 +88,19 @@ class StoreWatch(Actor[Any]):
         self._interval_s = interval_s
         self._store = store
         self._health = health
-        self._trouble: str | None = "not asked yet"
+        self._error: str | None = "not asked yet"
 
     async def on_start(self) -> None:
-        self._health.ready(STORE, lambda: self._trouble)
+        self._health.ready(STORE, lambda: self._error)
 
     async def run(self) -> None:
         while not self.ctx.stop_requested:
             try:
                 await self._store.open(timeout=STORE_TIMEOUT_S)
                 await self._store.check_writable()
-                self._trouble = None
+                self._error = None
             except FogError as error:
-                self._trouble = str(error)
+                self._error = str(error)
             with anyio.move_on_after(self._interval_s):
                 await self.ctx.wait_stop()
         raise StopRequested

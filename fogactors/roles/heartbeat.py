@@ -30,9 +30,9 @@ from fogactors.store.clock import SKEW_TOLD_S, skew_text
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.executor.run_queue import Load
 
-TURN_S: Final = 0.2
+TICK_S: Final = 0.2
 """Seconds between two signs of life of the loop."""
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """Seconds after a failed write: when the store has recovered it should soon know which nodes live."""
 
 
@@ -76,7 +76,7 @@ class ClockSkewed(Struct, frozen=True, kw_only=True):
     level = "warning"
 
 
-class _Heartbeat:
+class _HeartbeatThread:
     """Writes heartbeats and watches the event loop from outside. It reads what the loop writes and never waits for it.
 
     `emit` passes an event to the loop.
@@ -86,8 +86,8 @@ class _Heartbeat:
         # Not a subclass: new Python versions add private attributes to Thread, such as `_context` in 3.14.
         self.thread = threading.Thread(target=self._run, name="fogactors heartbeat", daemon=True)
         self.loads: list[Load] = []
-        self.turned = time.monotonic()
-        self.ended = threading.Event()
+        self.last_tick = time.monotonic()
+        self.stopped = threading.Event()
         self.is_leaving = False
         self.error: Exception | None = None
         self._context = context
@@ -98,12 +98,12 @@ class _Heartbeat:
         self._writer = context.store.beat_writer()
         self._written: Heartbeat | None = None
         self._alarmed = False
-        self._away = False
+        self._unavailable = False
         self._skewed = False
 
     def _run(self) -> None:
         try:
-            self._beat_until_ended()
+            self._run_until_stopped()
             if self.is_leaving and self._written is not None:
                 with suppress(StoreError):  # it expires by itself
                     self._writer.withdraw(self._written)
@@ -112,20 +112,20 @@ class _Heartbeat:
         finally:
             self._writer.close()
 
-    def _beat_until_ended(self) -> None:
+    def _run_until_stopped(self) -> None:
         config = self._context.heartbeat
-        look_s = min(config.interval_s, config.loop_blocked_s / 4, 1.0)
+        poll_s = min(config.interval_s, config.loop_blocked_s / 4, 1.0)
         next_beat, has_loads = 0.0, False
         while True:
             now = time.monotonic()
-            silent_s = now - self.turned
+            silent_s = now - self.last_tick
             self._check_loop(silent_s)
             if self.loads and not has_loads:  # the first heartbeat that says what the node can do is sent at once
                 next_beat, has_loads = now, True
             if now >= next_beat and silent_s < config.loop_dead_s:
-                written = self._beat(max(0.0, silent_s - TURN_S))
-                next_beat = now + (config.interval_s if written else min(config.interval_s, AGAIN_S))
-            if self.ended.wait(look_s):
+                written = self._beat(max(0.0, silent_s - TICK_S))
+                next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
+            if self.stopped.wait(poll_s):
                 return
 
     def _beat(self, lag_s: float) -> bool:
@@ -150,9 +150,9 @@ class _Heartbeat:
                 self._writer.broker_beat(broker, ttl_s)
         except StoreError as away:
             error = str(away)
-        if bool(error) != self._away:
-            self._away = bool(error)
-            self._emit(HeartbeatLost(at=beat.at, node=node, away=self._away, error=error))
+        if bool(error) != self._unavailable:
+            self._unavailable = bool(error)
+            self._emit(HeartbeatLost(at=beat.at, node=node, away=self._unavailable, error=error))
         if (abs(beat.clock_skew_s) >= SKEW_TOLD_S) != self._skewed:
             self._skewed = not self._skewed
             advice = f"{skew_text(beat.clock_skew_s)}; set it, e.g. by NTP" if self._skewed else ""
@@ -182,7 +182,7 @@ class HeartbeatActor(Actor[Any]):
 
     def __init__(self, context: RoleContext) -> None:
         self._context = context
-        self._heartbeat: _Heartbeat
+        self._heartbeat: _HeartbeatThread
 
     async def on_start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -191,15 +191,15 @@ class HeartbeatActor(Actor[Any]):
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self.ctx.emit, event)
 
-        self._heartbeat = _Heartbeat(self._context, loop, emit)
+        self._heartbeat = _HeartbeatThread(self._context, loop, emit)
         self._heartbeat.thread.start()
 
     async def run(self) -> None:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._ask_executors)
             while self._heartbeat.thread.is_alive() and not self.ctx.stop_requested:
-                self._heartbeat.turned = time.monotonic()
-                with anyio.move_on_after(TURN_S):
+                self._heartbeat.last_tick = time.monotonic()
+                with anyio.move_on_after(TICK_S):
                     await self.ctx.wait_stop()
             tasks.cancel_scope.cancel()
         if self.ctx.stop_requested:
@@ -210,12 +210,12 @@ class HeartbeatActor(Actor[Any]):
         while self._context.executors:
             self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
             # Executors start later than this actor: ask often until they answer, because the heartbeats wait for it.
-            await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TURN_S)
+            await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # After a crash the last heartbeat stays until it expires, so that others can see the crash.
         self._heartbeat.is_leaving = self.ctx.stop_requested
-        self._heartbeat.ended.set()
+        self._heartbeat.stopped.set()
         # The thread may be blocked by a write to a store that is unavailable. It is a daemon and ends with the process.
         with anyio.move_on_after(1.0, shield=True):
             await anyio.to_thread.run_sync(self._heartbeat.thread.join, 1.0, abandon_on_cancel=True)

@@ -53,7 +53,7 @@ from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire import Topology
-from fogactors.wire.access import ACCESS_ROLES, AccessRole, part_of
+from fogactors.wire.access import ACCESS_ROLES, AccessRole, topology_for_roles
 
 START_S: Final = 30.0
 """Seconds for the start of one executor."""
@@ -232,7 +232,7 @@ def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[
     """Return the part of the topology that these roles use and may inspect, by default that of a submitter."""
     known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
     names = tiers_of(settings).names
-    return part_of(topology_of(settings), known or ["submitter"], names, tiers or names)
+    return topology_for_roles(topology_of(settings), known or ["submitter"], names, tiers or names)
 
 
 def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:

@@ -48,7 +48,7 @@ class RemoteFunction(Generic[P, R, C]):
         self.name = f"{service}.{name or getattr(fn, '__name__', function.name)}"
         function.subject = f"call {self.name}"
         self.fn = fn
-        self.uses = function.take_out(Use)
+        self.uses = function.pop_injected(Use)
         self.concurrency = concurrency
         self._calls = calls
         self._timeout = CALL_S

@@ -83,8 +83,8 @@ class HistoryLog:
             self._count(position, size)
 
     def append(self, chunk: bytes) -> None:
-        if self._journal is not None and self._journal.trouble:  # with a full disk chunks would pile up in memory
-            raise StoreUnavailable(self._journal.trouble)
+        if self._journal is not None and self._journal.last_error:  # with a full disk chunks would pile up in memory
+            raise StoreUnavailable(self._journal.last_error)
         position = max(self._last + 1, time.time_ns() // 1000)
         self._count(position, len(chunk))
         if self._journal is None:

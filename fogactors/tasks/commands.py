@@ -31,9 +31,9 @@ from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import CONTROL, REPLIES, command_exchange
 
-ANSWER_S: Final = 1.0
+COMMAND_WAIT_S: Final = 1.0
 """How long answers are collected."""
-BUS_S: Final = 2.0
+BUS_TIMEOUT_S: Final = 2.0
 """How long to wait for a connection, and for the broker to confirm the command."""
 PREFETCH: Final = 10_000
 """Unsettled answers of all commands that wait. They are acknowledged when a command is done."""
@@ -48,7 +48,7 @@ REPLY_TIMEOUT_S: Final = 2.0
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingCommand:
     enough: Enough | None
     replies: list[ControlReply] = field(default_factory=list[ControlReply])
     done: anyio.Event = field(default_factory=anyio.Event)
@@ -58,7 +58,7 @@ async def broadcast_cancel(bus: Bus, task_id: str) -> None:
     """Tell the executors that a task is cancelled, without asking for answers. Raises `BusError`."""
     control = Control(id=secrets.token_hex(8), command="cancel", at=datetime.now(UTC), task_id=task_id)
     message = Message(encode(control), type="control", persistent=False)
-    await bus.publish(command_exchange("cancel"), "", message, mandatory=False, timeout=BUS_S)
+    await bus.publish(command_exchange("cancel"), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
 
 
 class CommandClient:
@@ -73,7 +73,7 @@ class CommandClient:
         self._id = secrets.token_hex(8)
         self._reply_to = reply_key(bus.user, self._id)
         self._numbers = itertools.count(1)
-        self._asked: dict[str, _Asked] = {}
+        self._pending: dict[str, _PendingCommand] = {}
         self._unsettled: list[Delivery] = []
         self._consumer: Consumer | None = None
         self._connection = 0
@@ -86,7 +86,7 @@ class CommandClient:
         task_id: str | None = None,
         node: str | None = None,
         role: str | None = None,
-        wait_s: float = ANSWER_S,
+        wait_s: float = COMMAND_WAIT_S,
         enough: Enough | None = None,
     ) -> list[ControlReply]:
         """Send a command to the roles, and return their answers, sorted by node and role.
@@ -116,15 +116,15 @@ class CommandClient:
         message = Message(
             encode(control), type="control", reply_to=self._reply_to, correlation_id=id_, persistent=False
         )
-        asked = self._asked[id_] = _Asked(enough)
+        asked = self._pending[id_] = _PendingCommand(enough)
         try:
             await self._listen()
             await self._publish(command, message)
             with anyio.move_on_after(wait_s):
                 await asked.done.wait()
         finally:
-            del self._asked[id_]
-        if not self._listens and not (enough is not None and enough(asked.replies)):
+            del self._pending[id_]
+        if not self._is_listening and not (enough is not None and enough(asked.replies)):
             raise BusUnavailable(f"{command}: the connection was lost while waiting for answers", unsent=message)
         await self._settle()
         return sorted(asked.replies, key=lambda reply: (reply.node, reply.role))
@@ -132,7 +132,7 @@ class CommandClient:
     async def _publish(self, command: Command, message: Message) -> None:
         exchange = command_exchange(command)
         try:
-            await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_S)
+            await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
         except AccessRefused as error:
             role = "operator" if exchange == CONTROL else "submitter"
             text = f"{command}: user {self._bus.user} may not give this command; log in as one with the role {role}"
@@ -145,14 +145,14 @@ class CommandClient:
             await consumer.close()
 
     @property
-    def _listens(self) -> bool:
+    def _is_listening(self) -> bool:
         return self._bus.is_open and self._connection == self._bus.stats.connections
 
     async def _listen(self) -> None:
         async with self._gate:
-            if self._listens:
+            if self._is_listening:
                 return
-            with anyio.move_on_after(BUS_S):
+            with anyio.move_on_after(BUS_TIMEOUT_S):
                 await self._bus.wait_open()
             connection = self._bus.stats.connections
             # A new name for each connection: the broker may keep a lost one, and its queues, for a while.
@@ -163,7 +163,7 @@ class CommandClient:
 
     def _lost(self, _: str) -> None:
         self._connection = 0
-        for asked in self._asked.values():
+        for asked in self._pending.values():
             asked.done.set()
 
     def _deliver(self, delivery: Delivery) -> None:
@@ -172,7 +172,7 @@ class CommandClient:
             reply = decode(delivery.body, ControlReply, delivery.content_type)
         except WireError:
             return
-        asked = self._asked.get(reply.id)
+        asked = self._pending.get(reply.id)
         if asked is None:
             return  # the command is done
         asked.replies.append(reply)
@@ -235,16 +235,16 @@ class ControlActor(ConsumerActor):
         await super().run()
 
     async def on_message(self, message: Delivery) -> None:
-        await self._carry_out(message)
+        await self._execute(message)
         await message.ack()
 
-    async def _carry_out(self, delivery: Delivery) -> None:
+    async def _execute(self, delivery: Delivery) -> None:
         try:
             control = decode(delivery.body, Control, delivery.content_type)
         except WireError:
             return  # a dead letter from every role would not help anybody
         handler = self._handlers.get(control.command)
-        if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_meant(control):
+        if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_addressed(control):
             return
         reply = ControlReply(
             id=control.id, command=control.command, node=self._node, role=self._role, at=datetime.now(UTC)
@@ -262,7 +262,7 @@ class ControlActor(ConsumerActor):
             except BusError:
                 return  # the client has its own deadline
 
-    def _is_meant(self, control: Control) -> bool:
+    def _is_addressed(self, control: Control) -> bool:
         # `tier-executor` means all tiers, `tier-executor-light` one, of all services. With `=` it is the whole name.
         role = control.role
         right_role = role is None or self._role == role.removeprefix("=") or self._role.startswith(f"{role}-")

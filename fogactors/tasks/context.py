@@ -46,27 +46,27 @@ def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[
 class ProgressReporter:
     """The progress of running work."""
 
-    __slots__ = ("__weakref__", "note", "progress_made")
+    __slots__ = ("__weakref__", "note", "progress_value")
 
     def __init__(self) -> None:
-        self.progress_made: float | None = None
+        self.progress_value: float | None = None
         self.note = ""
 
-    def progress(self, made: float, note: str = "") -> None:
+    def progress(self, value: float, note: str = "") -> None:
         """Report how far the work is, for everyone who asks for its status.
 
         The progress is only kept in memory, so this may be called from any thread and as often as needed.
 
         Args:
-            made: from 0 to 1.
+            value: from 0 to 1.
             note: the same in words, at most 500 characters.
 
         Raises:
-            ValueError: `made` is another number.
+            ValueError: `value` is another number.
         """
-        if not 0 <= made <= 1:
-            raise ValueError(f"progress is a number from 0 to 1, not {made!r}")
-        self.progress_made, self.note = float(made), note[:NOTE_LIMIT]
+        if not 0 <= value <= 1:
+            raise ValueError(f"progress is a number from 0 to 1, not {value!r}")
+        self.progress_value, self.note = float(value), note[:NOTE_LIMIT]
 
 
 class AttemptInfo(Struct, frozen=True, array_like=True):
@@ -179,4 +179,4 @@ def keep(task_id: str, reporting: ProgressReporter) -> None:
 def progress_of(task_id: str) -> tuple[float | None, str]:
     """Return the progress and the note of a task that runs in this process; `(None, "")` if it has reported none."""
     reporting = _running.get(task_id)
-    return (None, "") if reporting is None else (reporting.progress_made, reporting.note)
+    return (None, "") if reporting is None else (reporting.progress_value, reporting.note)

@@ -46,7 +46,7 @@ DIED: Final = "its worker died every time it was delivered"
 
 OVERDUE: Final = "its time was over before a worker took it"
 
-_END: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lost": "worker_lost"}
+_FINAL_STATE: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lost": "worker_lost"}
 
 
 _TASK: Final = "task"
@@ -70,16 +70,16 @@ async def publish_dead_letter(bus: Bus, exchange: str, letter: DeadLetter, *, ti
         await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(bare), timeout=timeout)
 
 
-async def publish_update(bus: Bus, fate: DeadLetterUpdate, *, timeout: float) -> None:
+async def publish_update(bus: Bus, update: DeadLetterUpdate, *, timeout: float) -> None:
     """Publish the fate of a dead letter to the stream. Raises `BusError`."""
-    await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(fate), type=UPDATE_TYPE), timeout=timeout)
+    await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(update), type=UPDATE_TYPE), timeout=timeout)
 
 
 def _as_message(letter: DeadLetter) -> Message:
     return Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
 
 
-def of_task(
+def from_task(
     task: TaskMessage, delivery: Delivery, reason: Reason, error: ErrorInfo, *, attempts: int, at: datetime
 ) -> DeadLetter:
     """Return the dead letter of a task that an executor gives up. `attempts`: how often it ran."""
@@ -137,12 +137,12 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
                 "expired",
                 ErrorInfo(type="TaskExpired", message=OVERDUE),
             )
-        case why:
-            reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {why}")
+        case detail:
+            reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
     # From the reason, not from the broker's count: whether a dead letter carries that depends on the version, and in
     # `dlq` it goes on with each crash of a reaper.
     runs = {"delivery_limit": TASK_DELIVERY_LIMIT + 1, "rejected": 1}.get(death.reason if death else "", 0)
-    letter = of_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
+    letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
     letter.origin = death.queue if death else task.origin
     letter.worker = worker
     return letter
@@ -155,7 +155,7 @@ def result_of(letter: DeadLetter) -> TaskResult | None:
     return TaskResult(
         task_id=letter.task_id,
         name=letter.name or "",
-        state=_END.get(letter.reason, "failed"),
+        state=_FINAL_STATE.get(letter.reason, "failed"),
         generation=letter.generation,
         error=letter.error,
         attempts=letter.attempts,
@@ -169,12 +169,12 @@ def result_of(letter: DeadLetter) -> TaskResult | None:
 
 def unreadable(delivery: Delivery, expected: type[Struct], at: datetime, worker: str | None = None) -> DeadLetter:
     """Return the dead letter of a message that cannot be decoded as the `expected` type."""
-    why = f"no {expected.__name__}"
+    detail = f"no {expected.__name__}"
     try:
         decode(delivery.body, expected, delivery.content_type)
     except WireError as error:
-        why = str(error)
-    return _of_bytes(delivery, "malformed", ErrorInfo(type="WireError", message=why), at, worker)
+        detail = str(error)
+    return _from_bytes(delivery, "malformed", ErrorInfo(type="WireError", message=detail), at, worker)
 
 
 def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | None = None) -> DeadLetter:
@@ -185,15 +185,15 @@ def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | 
     info = error_info(error)
     try:
         task = decode(delivery.body, TaskMessage, delivery.content_type)
-        letter = of_task(task, delivery, "rejected", info, attempts=task.attempt, at=at)
+        letter = from_task(task, delivery, "rejected", info, attempts=task.attempt, at=at)
         letter.worker = worker
         encode(letter)
         return letter
     except Exception:  # it is no task, or its fields caused the error
-        return _of_bytes(delivery, "rejected", info, at, worker)
+        return _from_bytes(delivery, "rejected", info, at, worker)
 
 
-def _of_bytes(delivery: Delivery, reason: Reason, error: ErrorInfo, at: datetime, worker: str | None) -> DeadLetter:
+def _from_bytes(delivery: Delivery, reason: Reason, error: ErrorInfo, at: datetime, worker: str | None) -> DeadLetter:
     return DeadLetter(
         id=delivery.message_id or f"bytes-{hashlib.sha256(delivery.body).hexdigest()[:32]}",
         reason=reason,

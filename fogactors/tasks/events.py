@@ -65,7 +65,7 @@ class TaskRetried(TaskEvent, frozen=True, kw_only=True):
 class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
     """The task was handed back to its queue. No attempt is counted."""
 
-    why: str
+    reason: str
 
 
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):

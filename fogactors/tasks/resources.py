@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     import anyio
 
 
-FIRST_S: Final = 1.0
-LONGEST_S: Final = 30.0
+MIN_RETRY_S: Final = 1.0
+MAX_RETRY_S: Final = 30.0
 """The shortest and the longest wait between two tries to open a resource."""
 CLOSE_S: Final = 10.0
 """The deadline for closing all resources."""
@@ -124,13 +124,13 @@ def with_resources(uses: Mapping[str, Use]) -> dict[str, Any]:
 
 @asynccontextmanager
 async def opened(
-    resources: Sequence[Resource[Any]], *, is_patient: bool = False, stop: anyio.Event | None = None
+    resources: Sequence[Resource[Any]], *, retry_open: bool = False, stop: anyio.Event | None = None
 ) -> AsyncGenerator[None]:
     """Hold resources open, in the order of their definition; close them in reverse.
 
     Args:
         resources: the resources to open.
-        is_patient: whether to log a failure and try again, instead of raising it.
+        retry_open: whether to log a failure and try again, instead of raising it.
         stop: ends the wait with `StoppedAtBoot`.
     """
     import anyio
@@ -145,7 +145,7 @@ async def opened(
         try:
             async with AsyncExitStack() as stack:
                 for resource in resources:
-                    await (_open_patiently(resource, stack) if is_patient else resource.open(stack))
+                    await (_open_with_retry(resource, stack) if retry_open else resource.open(stack))
                 task_status.started()
                 await close.wait()
         finally:
@@ -178,20 +178,20 @@ async def opened(
                 await closed.wait()
 
 
-async def _open_patiently(resource: Resource[Any], stack: AsyncExitStack) -> None:
+async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> None:
     import anyio
 
-    wait_s = FIRST_S
+    wait_s = MIN_RETRY_S
     while True:
         try:
             return await resource.open(stack)
         except Exception as error:
             text = "cannot open resource %s: %s: %s; this worker takes no task, and tries again in %g s"
             # Only the first traceback, because the others mostly repeat it.
-            trace = error if wait_s == FIRST_S else None
+            trace = error if wait_s == MIN_RETRY_S else None
             _log.warning(text, resource.name, type(error).__name__, error, wait_s, exc_info=trace)
         await anyio.sleep(wait_s)
-        wait_s = min(2 * wait_s, LONGEST_S)
+        wait_s = min(2 * wait_s, MAX_RETRY_S)
 
 
 def _in_threads(function: Callable[[], Iterator[T]]) -> Callable[[], Any]:

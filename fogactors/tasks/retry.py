@@ -73,7 +73,7 @@ def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
     return None if asked or attempt > 1 else error.traceback
 
 
-_HOPELESS: Final = (PermanentError, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask)
+_NON_RETRYABLE: Final = (PermanentError, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask)
 # Never retried, whatever the policy says: the same message would fail in the same way.
 
 
@@ -131,7 +131,7 @@ class RetryPolicy(Struct, frozen=True):
         # The panic of a Rust extension is no `Exception`, but is treated as one.
         is_panic = not isinstance(error, (Exception, SystemExit, KeyboardInterrupt))
         is_meant = isinstance(error, self.retry_on) or (is_panic and Exception in self.retry_on)
-        return is_meant and not isinstance(error, (*self.never_on, *_HOPELESS))
+        return is_meant and not isinstance(error, (*self.never_on, *_NON_RETRYABLE))
 
 
 def _is_exception(kind: object) -> bool:
@@ -145,13 +145,13 @@ def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
     causes the least load when many tasks fail together, such as when their database is unavailable.
     """
     # The exponent is limited, too, because the power of a float may overflow.
-    most = math.log(policy.max_s / policy.first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
-    bound = min(policy.max_s, policy.first_s * policy.factor ** min(attempt - 1, most))
+    maximum = math.log(policy.max_s / policy.first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
+    bound = min(policy.max_s, policy.first_s * policy.factor ** min(attempt - 1, maximum))
     return max(MIN_DELAY_S, rng.uniform(0.0, bound) if policy.jitter else bound)
 
 
 def next_delay(
-    policy: RetryPolicy, attempt: int, rng: Random, *, retryable: bool, asked_s: float | None = None
+    policy: RetryPolicy, attempt: int, rng: Random, *, retryable: bool, requested_s: float | None = None
 ) -> float | None:
     """Return the seconds until the next attempt, or `None` if there is none.
 
@@ -160,11 +160,11 @@ def next_delay(
         attempt: the number of the failed attempt, from 1.
         rng: draws the jitter.
         retryable: the result of `policy.retries`. Only the process that ran the task has the exception.
-        asked_s: the delay that a `Retry` asked for. It replaces the policy's delay, but not its number of attempts.
+        requested_s: the delay that a `Retry` asked for. It replaces the policy's delay, but not its number of attempts.
     """
     if not retryable or attempt >= policy.attempts:
         return None
-    return delay(policy, attempt, rng) if asked_s is None else max(MIN_DELAY_S, asked_s)
+    return delay(policy, attempt, rng) if requested_s is None else max(MIN_DELAY_S, requested_s)
 
 
 # -- delay queues -------------------------------------------------------------------------------------------

@@ -205,10 +205,10 @@ class TaskDef(Generic[P, R]):
         self.qualname = function.name
         self.mode: Mode = mode
         self._settings = settings
-        self._contexts = tuple(function.take_out(Context))
-        self._uses = function.take_out(Use)
+        self._contexts = tuple(function.pop_injected(Context))
+        self._uses = function.pop_injected(Use)
         if self._uses and mode == "process":
-            raise function.refused("a worker process has no resources; open what it needs in the function")
+            raise function.definition_error("a worker process has no resources; open what it needs in the function")
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
         # As functools.update_wrapper does, so that help() and inspect.signature() show the function.
@@ -296,7 +296,7 @@ class TaskDef(Generic[P, R]):
             TaskArgumentError: the arguments do not fit.
         """
         try:
-            args = self._arguments.encode_some(kwargs)
+            args = self._arguments.encode_partial(kwargs)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
         return PartialCall(self, args, tuple(name for name in self.parameters if name not in kwargs))
@@ -672,7 +672,7 @@ class TaskDecorator:
             }
             function = Function(fn, f"task {called}", TaskDefinitionError)
             if name is None and (not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"):
-                raise function.refused("it has no name of its own; give it one with @task(name=...)")
+                raise function.definition_error("it has no name of its own; give it one with @task(name=...)")
             mode = _mode(called, function, module, process or cpu is True)
             kind = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
             definition = kind(function, called, module, mode, _changed(called, TaskOptions(), settings))
@@ -680,7 +680,7 @@ class TaskDecorator:
             try:
                 definition.limit = Limit.parse(at_once, rate, per, function.parameters)
             except ValueError as error:
-                raise function.refused(str(error)) from None
+                raise function.definition_error(str(error)) from None
             (registry or self._registry).add(definition)
             return definition
 
@@ -692,15 +692,15 @@ task: Final = TaskDecorator(default_registry)
 
 def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
     if not _NAME.fullmatch(name) or len(name.encode()) > _NAME_LIMIT:
-        raise function.refused(f"the name must have no white space and at most {_NAME_LIMIT} bytes")
+        raise function.definition_error(f"the name must have no white space and at most {_NAME_LIMIT} bytes")
     if not process:
         return "async" if function.is_async else "thread"
     if function.is_async:
-        raise function.refused("an async function cannot run in a worker process; make it a plain `def`")
+        raise function.definition_error("an async function cannot run in a worker process; make it a plain `def`")
     if module == "__main__":
-        raise function.refused("a worker process cannot import what was typed in or piped; put it into a file")
+        raise function.definition_error("a worker process cannot import what was typed in or piped; put it into a file")
     if not isinstance(function.fn, FunctionType) or not function.name.isidentifier():
-        raise function.refused(
+        raise function.definition_error(
             f"a worker process cannot import {function.name}; define a function at the top level of a module"
         )
     return "process"

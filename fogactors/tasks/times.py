@@ -34,17 +34,17 @@ def longest_s(consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> float:
     return consumer_timeout_s - SETTLE_MARGIN_S
 
 
-def too_long(time_limit_s: float | None, most_s: float) -> str | None:
-    """Return why a task cannot have this time limit, or `None` if it can. `most_s`: the largest one."""
-    if time_limit_s is None or time_limit_s <= most_s:
+def time_limit_error(time_limit_s: float | None, max_s: float) -> str | None:
+    """Return why a task cannot have this time limit, or `None` if it can. `max_s`: the largest one."""
+    if time_limit_s is None or time_limit_s <= max_s:
         return None
     return (
-        f"its time_limit of {time_limit_s:g} s is more than the {most_s:g} s that [bus] consumer_timeout_s leaves it; "
+        f"its time_limit of {time_limit_s:g} s is more than the {max_s:g} s that [bus] consumer_timeout_s leaves it; "
         "split the task, or raise that key and run `fogactors topology apply`"
     )
 
 
-def too_far(rest_s: float) -> str | None:
+def delay_error(rest_s: float) -> str | None:
     """Return why a task cannot wait for this many seconds, or `None` if it can."""
     if rest_s <= MAX_DELAY_S:
         return None

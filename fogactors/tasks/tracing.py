@@ -52,10 +52,10 @@ class Tracer:
         # A consumer that was started inside a trace has inherited it, and must leave it for each message.
         if message.traceparent is None and _current.get() is None:
             return NO_SPAN
-        return self._passing_on(message.traceparent)
+        return self._propagating(message.traceparent)
 
     @contextmanager
-    def _passing_on(self, parent: str | None) -> Generator[Callable[[ErrorInfo], None]]:
+    def _propagating(self, parent: str | None) -> Generator[Callable[[ErrorInfo], None]]:
         with self.traced(parent), NO_SPAN as record_error:
             yield record_error
 

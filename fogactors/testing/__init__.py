@@ -6,11 +6,11 @@ from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.kit import Fog, eventually, fog
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.scripted import (
+    Behavior,
     Crash,
     Hang,
     IgnoreStop,
-    Life,
-    Part,
+    LifecycleEntry,
     Return,
     Script,
     ScriptedChild,
@@ -28,8 +28,8 @@ __all__ = [
     "Crash",
     "Hang",
     "IgnoreStop",
-    "Life",
-    "Part",
+    "LifecycleEntry",
+    "Behavior",
     "Return",
     "Script",
     "ScriptedChild",

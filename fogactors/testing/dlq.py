@@ -65,15 +65,15 @@ class DeadLetters(Sequence[DeadLetter]):
         """
         name = task.name if isinstance(task, TaskDef) else task
         wanted = {"name": name, "task_id": task_id, "reason": reason}
-        facts = {key: value for key, value in wanted.items() if value is not None}
+        filters = {key: value for key, value in wanted.items() if value is not None}
         with anyio.move_on_after(timeout):
             while True:
                 change = self._broker.next_change()
-                fitting = [each for each in self if all(getattr(each, key) == facts[key] for key in facts)]
-                if len(fitting) >= count:
-                    return fitting[count - 1]
+                matching = [each for each in self if all(getattr(each, key) == filters[key] for key in filters)]
+                if len(matching) >= count:
+                    return matching[count - 1]
                 await change.wait()
-        what = ", ".join(f"{key}={value!r}" for key, value in facts.items())
+        what = ", ".join(f"{key}={value!r}" for key, value in filters.items())
         raise AssertionError(f"no dead letter({what}) x {count} within {timeout:g} s; there are: {self!r}")
 
     def _all(self) -> list[DeadLetter]:

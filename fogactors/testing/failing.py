@@ -29,7 +29,7 @@ class Failures:
             raise ValueError(f"times must be at least 1, not {times}")
         self._armed.setdefault(name, deque()).extend([error] * times)
 
-    def strike(self, name: str) -> None:
+    def raise_next(self, name: str) -> None:
         """Raise the next error of this task, if there is one. May be called from any thread."""
         try:
             error = self._armed[name].popleft()
@@ -55,16 +55,16 @@ class FailingRegistry(Registry):
         definition = super().get(name)
         if definition.mode == "process":
             return definition  # `FailingPool` checks
-        failing, strike, fn = copy.copy(definition), self._failures.strike, definition.fn
+        failing, raise_next, fn = copy.copy(definition), self._failures.raise_next, definition.fn
 
         @functools.wraps(fn)
         async def in_loop(*args: Any, **kwargs: Any) -> Any:
-            strike(name)
+            raise_next(name)
             return await fn(*args, **kwargs)
 
         @functools.wraps(fn)
         def in_thread(*args: Any, **kwargs: Any) -> Any:
-            strike(name)
+            raise_next(name)
             return fn(*args, **kwargs)
 
         failing.fn = in_loop if definition.mode == "async" else in_thread
@@ -88,5 +88,5 @@ class FailingPool(ProcessPool):
         memory_mb: float | None = None,
         about: AttemptInfo = AttemptInfo(),
     ) -> Outcome:
-        self._failures.strike(name)
+        self._failures.raise_next(name)
         return await super().run(module, name, args, timeout=timeout, memory_mb=memory_mb, about=about)

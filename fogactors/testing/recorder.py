@@ -76,8 +76,8 @@ class EventRecorder:
         """
         with anyio.move_on_after(timeout):
             while True:
-                fitting = (event for event in self.of(kind, path) if _matches(event, fields))
-                matches = [event for event in fitting if where is None or where(event)]
+                matching = (event for event in self.of(kind, path) if _matches(event, fields))
+                matches = [event for event in matching if where is None or where(event)]
                 if len(matches) >= count:
                     return matches[count - 1]
                 if self._changed.is_set():

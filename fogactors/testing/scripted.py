@@ -43,7 +43,7 @@ class ScriptedError(Exception):
     """The error of a scripted child."""
 
 
-class Life(NamedTuple):
+class LifecycleEntry(NamedTuple):
     """An entry of the journal."""
 
     what: Literal["started", "start failed", "stopped"]
@@ -56,7 +56,7 @@ class Life(NamedTuple):
 
 
 @dataclass(slots=True)
-class Part:
+class Behavior:
     """The behaviour of a child in each incarnation. A test may change it at any time.
 
     Args:
@@ -89,14 +89,14 @@ class Script:
     """
 
     def __init__(self) -> None:
-        self.journal: list[Life] = []
+        self.journal: list[LifecycleEntry] = []
         self.messages: list[Any] = []
         self.overlaps: list[str] = []
         self.alive: dict[str, int] = {}
-        self._parts: dict[str, Part] = {}
+        self._parts: dict[str, Behavior] = {}
         self._released: anyio.Event | None = None
 
-    def __getitem__(self, id: str) -> Part:  # noqa: A002
+    def __getitem__(self, id: str) -> Behavior:  # noqa: A002
         """Return the behaviour of the child `id`."""
         return self._parts[id]
 
@@ -110,7 +110,7 @@ class Script:
         **spec: Any,
     ) -> ChildSpec:
         """Return the spec of a scripted child. `spec` has further fields of `ChildSpec`."""
-        part = self._parts[id] = Part(fail_starts, start_takes_s, stop_takes_s)
+        part = self._parts[id] = Behavior(fail_starts, start_takes_s, stop_takes_s)
         return ChildSpec(id=id, factory=lambda: ScriptedChild(self, part), **spec)
 
     def ids(self, what: Literal["started", "start failed", "stopped"], start: int = 0) -> list[str]:
@@ -121,7 +121,7 @@ class Script:
         """End all `Shield` commands."""
         self._release_event().set()
 
-    def __iter__(self) -> Iterator[Life]:
+    def __iter__(self) -> Iterator[LifecycleEntry]:
         return iter(self.journal)
 
     # -- for ScriptedChild
@@ -134,12 +134,12 @@ class Script:
     async def wait_release(self) -> None:
         await self._release_event().wait()
 
-    def begins(self, path: str) -> None:
+    def record_start(self, path: str) -> None:
         if self.alive.get(path, 0):
             self.overlaps.append(path)
         self.alive[path] = self.alive.get(path, 0) + 1
 
-    def ends(self, path: str) -> None:
+    def record_stop(self, path: str) -> None:
         self.alive[path] -= 1
         if not self.alive[path]:
             del self.alive[path]
@@ -148,13 +148,13 @@ class Script:
 class ScriptedChild(Actor[Any]):
     """An actor that obeys the commands above. `Script.child` makes its spec."""
 
-    def __init__(self, script: Script, part: Part) -> None:
+    def __init__(self, script: Script, part: Behavior) -> None:
         self.script = script
         self.part = part
         self._ignores_stop = False
 
     async def on_start(self) -> None:
-        self.script.begins(self.ctx.path)
+        self.script.record_start(self.ctx.path)
         try:
             await anyio.sleep(self.part.start_takes_s)
             if self.part.fail_starts > 0:
@@ -162,7 +162,7 @@ class ScriptedChild(Actor[Any]):
                 raise self.part.error(f"{self.ctx.path} was told to fail its start")
         except BaseException:
             self._note("start failed")
-            self.script.ends(self.ctx.path)
+            self.script.record_stop(self.ctx.path)
             raise
         self._note("started")
 
@@ -197,7 +197,7 @@ class ScriptedChild(Actor[Any]):
             await anyio.sleep(self.part.stop_takes_s)
         finally:
             self._note("stopped")
-            self.script.ends(self.ctx.path)
+            self.script.record_stop(self.ctx.path)
 
     def _note(self, what: Literal["started", "start failed", "stopped"]) -> None:
-        self.script.journal.append(Life(what, self.ctx.path, self.ctx.incarnation))
+        self.script.journal.append(LifecycleEntry(what, self.ctx.path, self.ctx.incarnation))

@@ -25,8 +25,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from fogactors.config.settings import Settings
 
 SESSION_S: Final = 12 * 3600
-MOST_SESSIONS: Final = 1000
-FAILURES_A_MINUTE: Final = 10
+MAX_SESSIONS: Final = 1000
+MAX_FAILURES_PER_MINUTE: Final = 10
 """Failed logins from one address, after which it must wait."""
 UNGUESSABLE_LENGTH: Final = 24
 """Correct secrets at least this long bypass the rate limit, so clients at the same address cannot lock a user out."""
@@ -84,14 +84,14 @@ class Access:
         expected, user = self._logins.get(name, ("", None))
         is_correct = hmac.compare_digest(password.encode(), expected.encode())
         failures = sum(each == address and 0 <= now - at < 60 for each, at in self._failures)
-        if failures >= FAILURES_A_MINUTE and not (is_correct and len(expected) >= UNGUESSABLE_LENGTH):
+        if failures >= MAX_FAILURES_PER_MINUTE and not (is_correct and len(expected) >= UNGUESSABLE_LENGTH):
             raise HTTPException(429, "too many failed logins; try again in a minute")
         if not is_correct or user is None:
             self._failures.append((address, now))
             raise HTTPException(403, "the name or the password is wrong; for a token leave the name empty")
         session = secrets.token_urlsafe(32)
         self._sessions[session] = (now + SESSION_S, user)
-        if len(self._sessions) > MOST_SESSIONS:
+        if len(self._sessions) > MAX_SESSIONS:
             del self._sessions[next(iter(self._sessions))]
         is_secure = "https" in (self._public.scheme, request.scope["scheme"])
         response.set_cookie(
@@ -118,11 +118,11 @@ class Access:
 
             if f"{scope['path']}/".startswith(f"{self.prefix}/"):  # a proxy may pass the prefix on, or not
                 scope["path"] = scope["path"].removeprefix(self.prefix) or "/"
-            await (self._refusal(request, user) or app)(scope, receive, send_with_headers)
+            await (self._rejection(request, user) or app)(scope, receive, send_with_headers)
 
         return guarded
 
-    def _refusal(self, request: Request, user: ConsoleUser | None) -> Response | None:
+    def _rejection(self, request: Request, user: ConsoleUser | None) -> Response | None:
         path = request.scope["path"]
         if request.method not in ("GET", "HEAD"):
             if not self._is_same_origin(request):
@@ -132,7 +132,7 @@ class Access:
         elif "token" in request.query_params:
             return self._sign_in_by_link(request)
         elif not (user or path == "/login" or path.startswith("/static/")):
-            return RedirectResponse(f"{self.prefix}/login?{urlencode({'next': place_of(request)})}", 303)
+            return RedirectResponse(f"{self.prefix}/login?{urlencode({'next': relative_url(request)})}", 303)
         return None
 
     def _sign_in_by_link(self, request: Request) -> Response:
@@ -157,6 +157,6 @@ def _cookie_name(request: Request) -> str:
     return f"fogactors_console_{zlib.crc32(request.headers.get('host', '').encode()):08x}"
 
 
-def place_of(request: Request) -> str:
+def relative_url(request: Request) -> str:
     """Return the path and the query of a request, without the prefix."""
     return f"{quote(request.scope['path'])}?{request.query_params}".removesuffix("?")

@@ -22,7 +22,7 @@ from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import make_submitter
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.web.index import ENDS, FAILURES, STATES, TaskFilter
+from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
 
@@ -93,7 +93,7 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
         row, letter = await monitor.index.task(id_), await monitor.store.letters.get(id_)
         generation = letter.living if letter else 0
         # The store forgets a result long before the history does, and would then take the cancellation.
-        if row is not None and row["state"] in ENDS and row["generation"] >= generation:
+        if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has ended already: {row['state']}")
             continue
         found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
@@ -108,10 +108,10 @@ def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
     return Operator(monitor.bus, monitor.store, by=f"{user} (console)", history=monitor.history, **options)
 
 
-async def _on_letters(
+async def _on_dead_letters(
     act: Callable[[Operator, Selection], Awaitable[object]], monitor: Monitor, job: BulkJob, ids: Sequence[str]
 ) -> None:
-    operator = _operator(monitor, job.user, tell=job.note)
+    operator = _operator(monitor, job.user, report=job.note)
     try:
         await act(operator, Selection(ids=tuple(ids)))
     finally:
@@ -169,8 +169,8 @@ async def _schedules(monitor: Monitor, _: Query) -> list[str]:
     return await ScheduleClient(monitor.store).ids()
 
 
-_OPEN: Final = [state for state in STATES if state not in ENDS]
-_replay: Final = partial(_on_letters, Operator.replay)
+_OPEN: Final = [state for state in STATES if state not in FINAL_STATES]
+_replay: Final = partial(_on_dead_letters, Operator.replay)
 _REPLAYED: Final = "Each goes back to its queue, with all its attempts."
 
 ACTIONS: Final = {
@@ -189,7 +189,7 @@ ACTIONS: Final = {
         "dead letter",
         "A purged letter can never be replayed. Its task stays in the history as failed.",
         "/letters",
-        partial(_on_letters, Operator.purge),
+        partial(_on_dead_letters, Operator.purge),
         _letters,
     ),
     "pause-queues": Action(
@@ -275,7 +275,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     letter = await operator.read(entry)
     task = task_of(letter)
     try:
-        args = monitor.hider.restored(task.name, form.get("args", "").encode(), bytes(task.args))
+        args = monitor.redactor.restored(task.name, form.get("args", "").encode(), bytes(task.args))
         by_name = msgspec.json.decode(args, type=dict[str, Raw])
         new = edited(letter, msgspec.json.format(args, indent=-1))
     except BAD_VALUE as error:
@@ -285,7 +285,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
         _check(known[0].parameters, by_name)
     await operator.append(new)
     if form.get("replay"):
-        await operator.replay_letter(entry, new)
+        await operator.replay_one(entry, new)
     elif not await operator.wait_indexed(new):
         raise FogError(f"{new.id} is edited, but until a dlq-reaper runs, a replay uses the old arguments")
     return new.id

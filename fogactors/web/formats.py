@@ -14,7 +14,7 @@ from fogactors.calls import BAD_VALUE
 from fogactors.errors import ConfigError
 from fogactors.text import printable_json
 
-DEEPEST: Final = 32
+MAX_DEPTH: Final = 32
 """Levels of JSON that are taken apart. The cost of each grows with the size of the whole."""
 _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
@@ -61,7 +61,7 @@ def number(value: float | None) -> str:
 def indented(text: str) -> str:
     """Return JSON with a line for each value; other text as it is."""
     brackets = re.findall(r"[][{}]", re.sub(r'"(?:[^"\\]|\\.)*+"?', "", text))
-    if max(accumulate(1 if each in "[{" else -1 for each in brackets), default=0) <= DEEPEST:
+    if max(accumulate(1 if each in "[{" else -1 for each in brackets), default=0) <= MAX_DEPTH:
         with suppress(*BAD_VALUE):
             return printable_json(msgspec.json.format(text))
     return text

@@ -13,14 +13,14 @@ import msgspec
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE
-from fogactors.web.formats import DEEPEST
+from fogactors.web.formats import MAX_DEPTH
 
 HIDDEN: Final = b'"(hidden)"'
 _STRING: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)(\s*:)?')
 """A string in JSON, which may be cut off. With a colon it is a key."""
 
 
-class Hider:
+class Redactor:
     """The patterns of hidden values: `KEY` or `TASK:KEY`, with `*` for any text. Keys match at any depth."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
@@ -52,7 +52,7 @@ class Hider:
         return raw.decode(errors="replace")
 
     def _masked(self, task: str, raw: bytes, depth: int = 0) -> bytes:
-        if depth > DEEPEST:  # each level holds a copy
+        if depth > MAX_DEPTH:  # each level holds a copy
             raise RecursionError
         parts = _split(raw)
         for key, part in parts.items():

@@ -24,7 +24,7 @@ from fogactors.store.flows import FLOW
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record, State, records_of
 from fogactors.web.formats import moment
-from fogactors.web.hiding import Hider
+from fogactors.web.hiding import Redactor
 
 T = TypeVar("T")
 Row = sqlite3.Row
@@ -41,7 +41,7 @@ COARSE_S: Final = 240
 SETTLE_S: Final = 30.0
 """Seconds in which the history and the broker's statistics learn of a change."""
 
-ENDS: Final[tuple[str, ...]] = get_args(TaskState)
+FINAL_STATES: Final[tuple[str, ...]] = get_args(TaskState)
 FAILURES: Final = ("failed", "expired", "worker_lost")
 STATES: Final[tuple[str, ...]] = (*get_args(State), "unknown")
 
@@ -181,8 +181,8 @@ class Index:
         first, position: the positions of the oldest chunk of the log, and of the last one that was added.
     """
 
-    def __init__(self, hider: Hider) -> None:
-        self._hider = hider
+    def __init__(self, redactor: Redactor) -> None:
+        self._redactor = redactor
         self._db = _open_database()
         self._db.row_factory = Row
         self._db.executescript(_SCHEMA)
@@ -227,13 +227,13 @@ class Index:
         run(f"DELETE {_OLD}", (now - FINE_S,))
 
     def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
-        rank = 0 if it.state == "queued" else 2 if it.state in ENDS else 1
+        rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1
         at = min(it.at.timestamp(), position / 1e6)  # a wrong clock must not keep a task at the top
         due, started = it.due and it.due.timestamp(), it.started and it.started.timestamp()
         return (
             *(it.id, it.name, it.queue, it.parent, it.traceparent or "", it.created.timestamp(), position),
             *(it.generation, rank, at, it.state, it.attempt, it.worker, due, started, brief(it.error)[:300]),
-            *(self._hider.shown(it.name, it.args), it.value and self._hider.shown(it.name, it.value)),
+            *(self._redactor.shown(it.name, it.args), it.value and self._redactor.shown(it.name, it.value)),
         )
 
     async def mark_cancelled(self, generations: Mapping[str, int]) -> None:

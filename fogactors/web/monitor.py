@@ -29,7 +29,7 @@ from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
 from fogactors.web.formats import moment
-from fogactors.web.hiding import Hider
+from fogactors.web.hiding import Redactor
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.wire.codec import decode
 
@@ -65,7 +65,7 @@ class DeadLetterFilter(Paged, frozen=True):
 
 
 @dataclass(slots=True)
-class Letters:
+class DeadLetterPage:
     """One page of dead letters, newest first, and how many match in each queue."""
 
     rows: list[ParkedLetter] = field(default_factory=list[ParkedLetter])
@@ -80,7 +80,7 @@ class Monitor:
             the history only while one is open: that would take time from the broker.
 
     Attributes:
-        facts: the same that `fogactors status` shows; `None` until the first answer.
+        snapshot: the same that `fogactors status` shows; `None` until the first answer.
         executors: the node, role and answer of each.
         lengths: Unix times, with the messages that waited in the longest queues.
         changes: Unix times, with what happened to the broker and the store; newest first.
@@ -94,9 +94,9 @@ class Monitor:
         self.commands = CommandClient(bus)
         self.tracker = Tracker(bus, store, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
         self.history = HistoryWriter(store)
-        self.hider = Hider(settings.console.hide)
-        self.index = Index(self.hider)
-        self.facts: SystemStatus | None = None
+        self.redactor = Redactor(settings.console.hide)
+        self.index = Index(self.redactor)
+        self.snapshot: SystemStatus | None = None
         self.leader: str | None = None
         self.executors: list[tuple[str, str, Inspection]] = []
         self.lengths: deque[tuple[float, dict[str, int]]] = deque(maxlen=TOTALS_S // BUCKET_S)
@@ -108,7 +108,7 @@ class Monitor:
         self._cancellations_at = -math.inf
         self._wake = anyio.Event()
         self._states: dict[str, str] = {}
-        self._letters: dict[object, Letters] = {}
+        self._letters: dict[object, DeadLetterPage] = {}
         self._scanning = anyio.Lock()
         self._signatures: tuple[float, dict[str, Signature]] = (-math.inf, {})
 
@@ -119,7 +119,7 @@ class Monitor:
     @property
     def queues(self) -> tuple[QueueState, ...]:
         """All queues; none while the broker is unavailable."""
-        return self.facts.queues.queues if self.facts and self.facts.queues else ()
+        return self.snapshot.queues.queues if self.snapshot and self.snapshot.queues else ()
 
     @property
     def _is_watched(self) -> bool:
@@ -141,7 +141,7 @@ class Monitor:
         if self._is_guest and not self._is_watched:
             await self._wake.wait()
         async with anyio.create_task_group() as loops:
-            loops.start_soon(self._repeat, "status", self._read_facts)
+            loops.start_soon(self._repeat, "status", self._read_status)
             loops.start_soon(self._repeat, "workers", self._inspect)
             loops.start_soon(self._repeat, "history", self._read_history)
             loops.start_soon(self._follow_cluster)
@@ -157,22 +157,26 @@ class Monitor:
             with anyio.move_on_after(WATCHED_S if self._is_watched else UNWATCHED_S):
                 await self._wake.wait()
 
-    async def _read_facts(self) -> None:
+    async def _read_status(self) -> None:
         bus = self.bus if self.bus.is_open else None  # A new connection attempt reports why the broker is unavailable.
-        facts = self.facts = await read_status(self.settings, self.facts, bus, self.store)
+        snapshot = self.snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
         now = self.now()
-        if facts.queues:
+        if snapshot.queues:
             waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})
             if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
                 self.lengths.pop()
             self.lengths.append((now, dict(waiting.most_common(CHARTED))))
         with suppress(StoreError):  # the facts say so
-            self.leader = None if facts.store.error else await self.store.holder(CLUSTER_MASTER)
+            self.leader = None if snapshot.store.error else await self.store.holder(CLUSTER_MASTER)
         states = {
-            "the broker": "unavailable" if facts.broker.error else "available",
-            "the store": "unavailable" if facts.store.error else "read-only" if facts.store.refusal else "available",
+            "the broker": "unavailable" if snapshot.broker.error else "available",
+            "the store": "unavailable"
+            if snapshot.store.error
+            else "read-only"
+            if snapshot.store.write_error
+            else "available",
             **({"the leader": self.leader} if self.leader else {}),
-            **{node.name: "up" if node.running else "down" for node in facts.broker.nodes},
+            **{node.name: "up" if node.running else "down" for node in snapshot.broker.nodes},
         }
         self.changes.extendleft((now, f"{it} is {states[it]}") for it in states if self._states.get(it) != states[it])
         self._states |= states
@@ -180,20 +184,20 @@ class Monitor:
     async def _follow_cluster(self) -> None:
         while True:
             with suppress(StoreError):  # the facts say so
-                async with self.store.listen(EVENTS_CHANNEL) as notices:
-                    async for notice in notices:
+                async with self.store.listen(EVENTS_CHANNEL) as notifications:
+                    async for notification in notifications:
                         with suppress(WireError):
-                            it = decode(notice.encode(), ClusterChange)
+                            it = decode(notification.encode(), ClusterChange)
                             what = f"{it.what.replace('_', ' ')} {it.detail} {'began' if it.on else 'ended'}"
                             self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
             await anyio.sleep(WATCHED_S)
 
-    async def _ask(self, command: Command, answer: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
+    async def _ask(self, command: Command, reply_type: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
         """Return the node, role and answer of each executor, without answers that cannot be read."""
         found: list[tuple[str, str, Any]] = []
         for reply in await self.commands.ask(command, enough=enough):
             with suppress(*BAD_VALUE):
-                found.append((reply.node, reply.role, msgspec.json.decode(reply.data or b"", type=answer)))
+                found.append((reply.node, reply.role, msgspec.json.decode(reply.data or b"", type=reply_type)))
         return found
 
     async def _inspect(self) -> None:
@@ -212,7 +216,7 @@ class Monitor:
         if anyio.current_time() >= self._cancellations_at:  # seldom, because there may be 100,000
             self._cancellations_at = anyio.current_time() + UNWATCHED_S
             await self.index.mark_cancelled(await self.store.cancelled())
-        if self.errors or self.facts is None or self.facts.queues is None:
+        if self.errors or self.snapshot is None or self.snapshot.queues is None:
             return
         executors = [each for _, _, each in self.executors]
         await self.index.compare(
@@ -220,19 +224,19 @@ class Monitor:
             running=[id_ for each in executors for id_ in each.running],
             crowded=[each.worker for each in executors if each.load.running > len(each.running)],
             # A delayed task may belong to any queue.
-            empty=[] if self.facts.queues.delayed else [each.name for each in self.queues if each.is_idle],
+            empty=[] if self.snapshot.queues.delayed else [each.name for each in self.queues if each.is_idle],
         )
 
     # -- for single pages
 
-    async def letters(self, wanted: DeadLetterFilter) -> Letters:
+    async def letters(self, wanted: DeadLetterFilter) -> DeadLetterPage:
         """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
         selection = wanted.selection(self.now())
         # The whole index is read, so an answer serves until the index changes.
         key = (wanted, await self.store.letters.position(), self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._letters:
-                found, newest = Letters(), deque[ParkedLetter](maxlen=wanted.page * ROWS)
+                found, newest = DeadLetterPage(), deque[ParkedLetter](maxlen=wanted.page * ROWS)
                 async for batch in find(self.store, selection):
                     newest.extendleft(batch)
                     found.by_queue.update(each.queue for each in batch)
@@ -245,7 +249,7 @@ class Monitor:
         until, known = self._signatures
         if not known or anyio.current_time() >= until:
             expected = sum(role.startswith("tier-executor") for _, role, _ in self.executors)
-            answers = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
-            known = {f"{each.service}/{each.name}": each for _, _, answer in answers for each in answer}
+            replies_by_role = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
+            known = {f"{each.service}/{each.name}": each for _, _, reply_type in replies_by_role for each in reply_type}
             self._signatures = anyio.current_time() + UNWATCHED_S, known
         return known

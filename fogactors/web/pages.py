@@ -16,7 +16,7 @@ from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.queues import unfolded
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.charts import charts_of
-from fogactors.web.index import ENDS, ROWS, Paged, TaskFilter
+from fogactors.web.index import FINAL_STATES, ROWS, Paged, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
 
@@ -68,7 +68,7 @@ async def task(monitor: Monitor, query: Query) -> Values:
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
         letter = await monitor.store.letters.get(id_)
-        if row is None or row["state"] not in ENDS:  # the record of its end may be late, or lost
+        if row is None or row["state"] not in FINAL_STATES:  # the record of its end may be late, or lost
             result = await monitor.store.result(id_)
     return {
         "id": id_,
@@ -110,11 +110,11 @@ async def letter(monitor: Monitor, query: Query) -> Values:
     values: Values = {"entry": entry, "letter": found, "args": None, "body": None}
     try:
         its = task_of(found)
-        shown = monitor.hider.shown(its.name, bytes(its.args)[:BODY_BYTES])
+        shown = monitor.redactor.shown(its.name, bytes(its.args)[:BODY_BYTES])
         values["args" if len(its.args) <= BODY_BYTES else "body"] = shown
     except WireError:
         if found.content_type.startswith("application/json"):  # values cannot be hidden in other formats
-            values["body"] = monitor.hider.shown(found.name or "", found.body[:BODY_BYTES])
+            values["body"] = monitor.redactor.shown(found.name or "", found.body[:BODY_BYTES])
     return values
 
 

@@ -34,8 +34,8 @@ from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreE
 from fogactors.ops.problems import problems_of
 from fogactors.text import printable
 from fogactors.web import actions, formats, pages
-from fogactors.web.access import Access, place_of
-from fogactors.web.index import ENDS, ROWS
+from fogactors.web.access import Access, relative_url
+from fogactors.web.index import FINAL_STATES, ROWS
 from fogactors.web.monitor import Monitor
 from fogactors.web.pages import Query, Values, View
 
@@ -45,8 +45,8 @@ FORM_S: Final = 10.0
 """The deadline for the body of a request."""
 FORM_BYTES: Final = 1 << 20
 LOGIN_BYTES: Final = 8192
-MOST_STREAMS: Final = 50
-MOST_JOBS: Final = 100
+MAX_STREAMS: Final = 50
+MAX_JOBS: Final = 100
 
 
 class ConsoleAction(Struct, frozen=True, kw_only=True):
@@ -86,7 +86,13 @@ class ConsoleApp:
             lstrip_blocks=True,
         )
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix)
-        shared: Any = {"url": self._url, "monitor": monitor, "ACTIONS": actions.ACTIONS, "ENDS": ENDS, "ROWS": ROWS}
+        shared: Any = {
+            "url": self._url,
+            "monitor": monitor,
+            "ACTIONS": actions.ACTIONS,
+            "FINAL_STATES": FINAL_STATES,
+            "ROWS": ROWS,
+        }
         self._templates.filters.update({each.__name__: each for each in filters})
         self._templates.globals.update(shared)
 
@@ -126,14 +132,14 @@ class ConsoleApp:
     def _values(self, request: Request, values: Values) -> Values:
         """Return the values of a page, with those that all pages have."""
         user = self._access.user(request)
-        facts = self._monitor.facts if user else None
+        snapshot = self._monitor.snapshot if user else None
         return {
             "user": user,
             "may_act": bool(user and user.may_act),
-            "here": place_of(request) if request.method == "GET" else "/",
+            "here": relative_url(request) if request.method == "GET" else "/",
             "query": request.query_params,
-            "facts": facts,
-            "problems": problems_of(facts) if facts else [],
+            "snapshot": snapshot,
+            "problems": problems_of(snapshot) if snapshot else [],
             "error": "",
             "form": {},
             **values,
@@ -149,7 +155,7 @@ class ConsoleApp:
             template = self._templates.get_template(f"{view.__name__}.html")
             if "live" not in template.blocks:
                 raise HTTPException(406, "this page has no updates")
-            if self._streams >= MOST_STREAMS:
+            if self._streams >= MAX_STREAMS:
                 raise HTTPException(429, "too many pages are open; close some")
             updates = self._updates(view, template, request)
             return StreamingResponse(updates, media_type="text/event-stream", headers={"x-accel-buffering": "no"})
@@ -161,7 +167,7 @@ class ConsoleApp:
         self._streams += 1
         try:
             while not self.closing.is_set() and self._access.user(request):
-                began = anyio.current_time()
+                started_at = anyio.current_time()
                 await self._monitor.watch()
                 try:
                     values = self._values(request, await view(self._monitor, request.query_params))
@@ -169,7 +175,7 @@ class ConsoleApp:
                     return  # the browser says that the page is out of date, and tries again
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
                 # An expensive search takes at most a fifth of the time.
-                with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - began))):
+                with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - started_at))):
                     await self.closing.wait()
         finally:
             self._streams -= 1
@@ -185,8 +191,8 @@ class ConsoleApp:
 
     async def _sign_in(self, request: Request) -> Response:
         form = await _form(request)
-        place = form.get("next", "")
-        response = RedirectResponse(self._url(place if re.fullmatch(r"/[a-z]*(\?.*)?", place) else "/"), 303)
+        location = form.get("next", "")
+        response = RedirectResponse(self._url(location if re.fullmatch(r"/[a-z]*(\?.*)?", location) else "/"), 303)
         try:
             self._access.sign_in(request, response, form.get("name", ""), form.get("password", ""))
         except HTTPException as error:
@@ -227,7 +233,7 @@ class ConsoleApp:
         id_, job = secrets.token_urlsafe(16), await actions.preview(self._monitor, action, user, ids)
         # One preview for each user, because it may hold 200,000 ids.
         kept = [(key, each) for key, each in self._jobs.items() if (each.user, each.state) != (user, "preview")]
-        self._jobs = {**dict(kept[-MOST_JOBS:]), id_: job}
+        self._jobs = {**dict(kept[-MAX_JOBS:]), id_: job}
         return RedirectResponse(self._url("/job", id=id_), 303)
 
     async def _start_or_stop(self, request: Request) -> Response:

@@ -77,8 +77,8 @@ class Grant:
     Args:
         write: exchanges to which it publishes.
         read: queues from which it consumes, and exchanges to which it binds its own queues.
-        makes: name prefixes of queues that it creates, binds and consumes.
-        sees: name prefixes of queues whose existence it checks. RabbitMQ allows that only with write permission.
+        declares: name prefixes of queues that it creates, binds and consumes.
+        inspects: name prefixes of queues whose existence it checks. RabbitMQ allows that only with write permission.
         tasks: whether it consumes the task queues of its tiers.
         control: whether it has queues of its own, `ctl.<user>.*`.
         everything: whether it has all permissions in the virtual host.
@@ -89,8 +89,8 @@ class Grant:
 
     write: tuple[str, ...] = ()
     read: tuple[str, ...] = ()
-    makes: tuple[str, ...] = ()
-    sees: tuple[str, ...] = ()
+    declares: tuple[str, ...] = ()
+    inspects: tuple[str, ...] = ()
     tasks: bool = False
     control: bool = False
     everything: bool = False
@@ -106,7 +106,7 @@ _ALL: Final = ".*"
 # categories grow with each release. Redis also checks each command that a script calls.
 _CONNECT: Final = "+ping +select +time +client|setname"
 _SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
-_BEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
+_HEARTBEATS: Final = ("~fog:beat:* +get +mget +set +del", "~fog:beats +smembers +sadd +srem", "+multi +exec")
 _RECORD: Final = (
     # Recording a result also advances its flow and appends to the history.
     "~fog:result:* +get +pttl +set",
@@ -132,7 +132,7 @@ _EXECUTE: Final = (
     "&fog:limit:* +publish +subscribe",
     "~fog:paused +smembers",
     _READ_CANCELLED,
-    *_BEATS,
+    *_HEARTBEATS,
 )
 _AWAIT_RESULTS: Final = "&fog:done:* +subscribe"
 _CLAIM: Final = "~fog:once:* +get +type +set"
@@ -170,7 +170,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         control=True,
         redis=(
             *_RECORD,
-            *_BEATS,
+            *_HEARTBEATS,
             *_MANAGE_DEAD_LETTERS,
             "~fog:dlq:* +hexists +set",
             "~fog:flow:due +zrange",
@@ -181,14 +181,14 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         write=(REPLIES,),
         read=(CONTROL, "metrics.node"),
         control=True,
-        redis=_BEATS,
+        redis=_HEARTBEATS,
     ),
     "node-sentinel": Grant(
         write=(CLUSTER, METRICS, REPLIES),
         read=(CONTROL,),
         control=True,
         redis=(
-            *_BEATS,
+            *_HEARTBEATS,
             _SCRIPTS,
             "~rabbitmq:cluster:master ~fog:cluster:* +get +del +pexpire +set",
             "~fog:fence:* +get +incr",
@@ -197,13 +197,13 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "&fog:cluster:events +publish",
         ),
     ),
-    "heartbeat": Grant(redis=_BEATS),
+    "heartbeat": Grant(redis=_HEARTBEATS),
     "submitter": _SUBMITTER,
     # It creates no queues, because a user may read those that it creates.
     "task-submitter": Grant(
         write=(TASK_QUEUES, *_RETRY, TASK_CONTROL),
         read=_SUBMITTER.read,
-        sees=(WORK_PREFIX,),
+        inspects=(WORK_PREFIX,),
         control=True,
         redis=(*_SUBMITTER.redis, _SCHEDULES),
     ),
@@ -211,16 +211,16 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     "task-worker": Grant(
         write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL),
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
-        makes=(WORK_PREFIX, due_queue(WORK_PREFIX)),
+        declares=(WORK_PREFIX, due_queue(WORK_PREFIX)),
         control=True,
         redis=(*_EXECUTE, _AWAIT_RESULTS, _CANCEL, _SCHEDULES),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
-        write=(DLX, *_RETRY), read=(EVENTS,), makes=(EVENTS_PREFIX, LIVE_PREFIX), redis=(_SCRIPTS, _CLAIM)
+        write=(DLX, *_RETRY), read=(EVENTS,), declares=(EVENTS_PREFIX, LIVE_PREFIX), redis=(_SCRIPTS, _CLAIM)
     ),
-    "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), sees=(RPC_PREFIX,), control=True),
-    "rpc-server": Grant(write=(REPLIES,), read=(RPC,), makes=(RPC_PREFIX,)),
+    "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), inspects=(RPC_PREFIX,), control=True),
+    "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),
     "operator": Grant(
         write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, DLQ_STREAM),
         read=(_ALL,),
@@ -228,7 +228,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         broker_tags=("monitoring",),
         redis=(
             *_SUBMITTER.redis,
-            *_BEATS,
+            *_HEARTBEATS,
             *_MANAGE_DEAD_LETTERS,
             _READ_CANCELLED,
             _SCHEDULES,
@@ -301,7 +301,7 @@ class Permissions:
     read: str
     binds: Mapping[str, str] = field(default_factory=dict[str, str])
 
-    def may_see(self, name: str) -> bool:
+    def may_inspect(self, name: str) -> bool:
         """Return whether a passive declare is allowed. RabbitMQ 4.3 requires permission to write or to read."""
         return any(re.search(pattern, name) is not None for pattern in (self.write, self.read))
 
@@ -337,11 +337,11 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
         reads += [_quoted(name) for name in _task_queues(user.tiers or tuple(tiers), tuple(tiers))]
     reads += [_quoted(name) for name in user.reads]
     writes = [_quoted(name) for names in (*(grant.write for grant in grants), user.writes) for name in names]
-    made = control + [_family(prefix, user.services) for grant in grants for prefix in grant.makes]
-    seen = [_family(prefix) for grant in grants for prefix in grant.sees]
-    read = _anchored(made + reads)
+    declared = control + [_family(prefix, user.services) for grant in grants for prefix in grant.declares]
+    seen = [_family(prefix) for grant in grants for prefix in grant.inspects]
+    read = _anchored(declared + reads)
     binds = {exchange: keys for exchange, keys in _binds(user).items() if re.search(read, exchange)}
-    return Permissions(_anchored(made), _anchored(made + seen + writes), read, binds)
+    return Permissions(_anchored(declared), _anchored(declared + seen + writes), read, binds)
 
 
 def _binds(user: User) -> dict[str, str]:
@@ -392,7 +392,9 @@ def tags(user: User) -> tuple[str, ...]:
     return tuple(dict.fromkeys(tag for grant in user.grants for tag in grant.broker_tags))
 
 
-def part_of(topology: Topology, roles: Sequence[AccessRole], tiers: Sequence[str], served: Sequence[str]) -> Topology:
+def topology_for_roles(
+    topology: Topology, roles: Sequence[AccessRole], tiers: Sequence[str], served: Sequence[str]
+) -> Topology:
     """Return the part of the topology that these roles use and may check.
 
     Args:
@@ -402,8 +404,8 @@ def part_of(topology: Topology, roles: Sequence[AccessRole], tiers: Sequence[str
         served: the tiers of this process.
     """
     may = permissions(User("-", tuple(roles), tuple(served)), tiers)
-    exchanges = tuple(each for each in topology.exchanges if may.may_see(each.name))
-    queues = tuple(each for each in topology.queues if may.may_see(each.name))
+    exchanges = tuple(each for each in topology.exchanges if may.may_inspect(each.name))
+    queues = tuple(each for each in topology.queues if may.may_inspect(each.name))
     names = {each.name for each in (*exchanges, *queues)}
     return Topology(
         exchanges,

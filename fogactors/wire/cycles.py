@@ -15,7 +15,7 @@ from fogactors.wire.topology import Binding, Queue, Topology
 def dead_letter_cycles(topology: Topology) -> list[tuple[str, ...]]:
     """Return the queues of each cycle. The first one is repeated at the end."""
     targets = _targets(topology)
-    automatic = {queue.name for queue in topology.queues if _dead_letters_by_itself(queue)}
+    automatic = {queue.name for queue in topology.queues if _dead_letters_automatically(queue)}
     return [cycle for queue in topology.queues if (cycle := _cycle(queue.name, targets, automatic))]
 
 
@@ -33,7 +33,7 @@ def _cycle(first: str, targets: dict[str, list[str]], automatic: set[str]) -> tu
     return ()
 
 
-def _dead_letters_by_itself(queue: Queue) -> bool:
+def _dead_letters_automatically(queue: Queue) -> bool:
     """Return whether messages leave the queue without a rejection: expired, delivered too often, or dropped."""
     policy = queue.policy
     drops = policy.max_length is not None and policy.overflow != "reject-publish"

@@ -24,7 +24,7 @@ _KEYS: Final = (
 )
 
 # Queue arguments that select a storage implementation, which a `Policy` does not describe.
-_WITHOUT_MEANING: Final = {
+_IGNORED: Final = {
     "x-queue-type",
     "x-queue-mode",
     "x-queue-version",
@@ -79,7 +79,7 @@ def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
     """
     limits: dict[str, Any] = {}
     for name, value in arguments.items():
-        if name in _WITHOUT_MEANING:
+        if name in _IGNORED:
             continue
         kind, names = (int, _NUMBERS) if name in _NUMBERS else (str, _TEXTS)
         if name not in names:

@@ -209,22 +209,22 @@ class Topology:
         exchanges = {each.name for each in self.exchanges}
         queues = {each.name for each in self.queues}
         problems = [
-            *(f"exchange {name!r} is defined twice" for name in _twice(each.name for each in self.exchanges)),
-            *(f"queue {name!r} is defined twice" for name in _twice(each.name for each in self.queues)),
+            *(f"exchange {name!r} is defined twice" for name in _duplicates(each.name for each in self.exchanges)),
+            *(f"queue {name!r} is defined twice" for name in _duplicates(each.name for each in self.queues)),
         ]
         for binding in self.bindings:
             if binding.exchange not in exchanges:
                 problems.append(f"queue {binding.queue!r} is bound to an unknown exchange {binding.exchange!r}")
             if binding.queue not in queues:
                 problems.append(f"exchange {binding.exchange!r} is bound to an unknown queue {binding.queue!r}")
-        problems += [f"family {name!r} is defined twice" for name in _twice(each.prefix for each in self.families)]
+        problems += [f"family {name!r} is defined twice" for name in _duplicates(each.prefix for each in self.families)]
         for queue in (*self.queues, *(family.queue for family in self.families)):
             problems.extend(_policy_problems(queue, exchanges))
         if problems:
             raise SpecError("topology: " + "; ".join(problems))
 
 
-def _twice(names: Iterable[str]) -> list[str]:
+def _duplicates(names: Iterable[str]) -> list[str]:
     return [name for name, count in Counter(names).items() if count > 1]
 
 
@@ -311,7 +311,7 @@ def fog_topology(
     Raises:
         SpecError: there is no tier, or one is named twice.
     """
-    if not tiers or _twice(tiers):
+    if not tiers or _duplicates(tiers):
         raise SpecError(f"tiers must be named once each, and at least one: {list(tiers)}")
     exchanges = (
         Exchange(TASKS, "direct"),
@@ -362,11 +362,11 @@ def fog_topology(
 
 def _task_part(tiers: tuple[str, ...], max_length: int, consumer_timeout_s: float) -> Topology:
     policy = work_policy(max_length, consumer_timeout_s)
-    places = [(task_queue(p, tier, tiers[0]), task_key(p, tier, tiers[0])) for tier in tiers for p in PRIORITIES]
-    delays = (Queue(due_queue(name), policy=delay_policy(0, dead_letter_routing_key=name)) for name, _ in places)
+    routes = [(task_queue(p, tier, tiers[0]), task_key(p, tier, tiers[0])) for tier in tiers for p in PRIORITIES]
+    delays = (Queue(due_queue(name), policy=delay_policy(0, dead_letter_routing_key=name)) for name, _ in routes)
     return Topology(
-        queues=(*(Queue(name, policy=policy) for name, _ in places), *delays),
-        bindings=tuple(Binding(TASKS, key, name) for name, key in places),
+        queues=(*(Queue(name, policy=policy) for name, _ in routes), *delays),
+        bindings=tuple(Binding(TASKS, key, name) for name, key in routes),
     )
 
 

@@ -16,9 +16,9 @@ def with_quoted_login(url: str) -> str:
     are. Only a `%` before two hex digits must be written as `%25`, and an `@` behind the host as `%40`.
     """
     scheme, separator, rest = url.partition("://")
-    login, at, place = rest.rpartition("@")
+    login, at, location = rest.rpartition("@")
     user, colon, password = login.partition(":")
-    return f"{scheme}{separator}{_quoted(user)}{colon}{_quoted(password)}{at}{place}"
+    return f"{scheme}{separator}{_quoted(user)}{colon}{_quoted(password)}{at}{location}"
 
 
 def _quoted(text: str) -> str:

@@ -267,7 +267,7 @@ def test_a_failing_event_is_retried_and_blocks_no_other(backend: BlockingBackend
 
 
 def test_events_dropped_by_a_slow_group_are_counted(backend: BlockingBackend):
-    with bus_at(backend, max_length=20, look_s=0.05) as bus:
+    with bus_at(backend, max_length=20, depth_poll_s=0.05) as bus:
         s, heard, go = word(), Heard(), threading.Event()
 
         def slow(event: Event[int]) -> None:

@@ -12,10 +12,10 @@ from fogactors.cli import dlq as commands
 from fogactors.cli import dlq_output as letters
 from fogactors.cli.common import task_arguments
 from fogactors.cli.dlq import select
-from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, print_letter
+from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, print_dead_letter
 from fogactors.errors import ConfigError
 from fogactors.messages import ErrorInfo
-from fogactors.ops.dlq import PastEvent, task_of
+from fogactors.ops.dlq import HistoryEntry, task_of
 from fogactors.tasks.deadletter import entry_of
 from fogactors.wire import encode
 from tests.ops.dlq_support import NOW, letter_of
@@ -26,7 +26,7 @@ def entry(id_="a-1", **fields):
 
 
 def shown(capsys, letter, history=None, **changes):
-    print_letter(replace(entry_of(letter, 7), **changes), letter, history, NOW)
+    print_dead_letter(replace(entry_of(letter, 7), **changes), letter, history, NOW)
     return capsys.readouterr().out
 
 
@@ -134,7 +134,7 @@ def test_a_state_says_since_when_and_by_whom(capsys):
 
 
 def test_history_has_a_line_for_each(capsys):
-    out = shown(capsys, letter_of("a-1"), history=[PastEvent(NOW, "replayed", 0, "by fogactors dlq")])
+    out = shown(capsys, letter_of("a-1"), history=[HistoryEntry(NOW, "replayed", 0, "by fogactors dlq")])
     assert "2030-01-01 12:00:00 UTC  generation 0  replayed  by fogactors dlq" in out
 
 

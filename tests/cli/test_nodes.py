@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typer.testing import CliRunner
 
 from fogactors.cli import app
-from fogactors.cli.nodes import print_beats
+from fogactors.cli.nodes import print_heartbeats
 from fogactors.messages import Heartbeat
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -15,7 +15,7 @@ NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
 def test_a_row_says_what_a_tier_may_use_and_what_of_it_is_taken(capsys):
     busy = {"tier": "light", "cpu": 0.5, "memory_mb": 512, "cpu_used": 0.25, "memory_used_mb": 256, "running": 1}
-    print_beats(
+    print_heartbeats(
         [
             Heartbeat(node="edge1", role="tier-executor-light", at=NOW - timedelta(seconds=12), **busy),
             Heartbeat(node="hub", role="dlq-reaper", at=NOW, lag_s=1.5, clock_skew_s=-3600.2),
@@ -32,7 +32,7 @@ def test_a_row_says_what_a_tier_may_use_and_what_of_it_is_taken(capsys):
 
 def test_a_name_that_somebody_else_chose_is_one_cell_of_one_row(capsys):
     """Markup, line breaks and codes of a terminal are text; in a pipe nothing is cut or wrapped."""
-    print_beats([Heartbeat(node="[/red]\nforged\x1b[2J", role="r" * 200, at=NOW, clock_skew_s=60)], NOW)
+    print_heartbeats([Heartbeat(node="[/red]\nforged\x1b[2J", role="r" * 200, at=NOW, clock_skew_s=60)], NOW)
     _, row, skew = capsys.readouterr().out.splitlines()
     assert row.split()[:2] == [r"[/red]\nforged\x1b[2J", "r" * 200]
     assert skew.startswith(r"[/red]\nforged\x1b[2J: ")

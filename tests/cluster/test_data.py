@@ -8,7 +8,7 @@ import pytest
 
 from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.cluster.data import DataDir
-from fogactors.cluster.server import environment, place_cookie, place_names
+from fogactors.cluster.server import environment, install_cookie, write_inetrc
 from fogactors.errors import ConfigError
 
 NODE = "rabbit@a"
@@ -53,7 +53,7 @@ def test_data_that_is_put_aside_can_be_restored(tmp_path):
     filled(tmp_path, NODE, f"{NODE}-plugins-expand", "rabbit@ab")
     data = DataDir(tmp_path, NODE)
 
-    data.put_aside()
+    data.archive()
 
     assert data.state() == "blank"
     assert (tmp_path / "fog-aside" / NODE / "something").read_text() == "of value"
@@ -65,17 +65,17 @@ def test_the_incarnation_moves_with_the_data(tmp_path):
     data = DataDir(tmp_path, NODE)
     assert data.incarnation() == 0
 
-    data.begin(7)
+    data.set_incarnation(7)
     assert DataDir(tmp_path, NODE).incarnation() == 7
-    data.begin(8)
+    data.set_incarnation(8)
     assert data.incarnation() == 8
     assert DataDir(tmp_path, "rabbit@ab").incarnation() == 0
 
-    data.put_aside()
+    data.archive()
     assert data.incarnation() == 0
     assert DataDir(tmp_path / "fog-aside", NODE).incarnation() == 8
 
-    data.begin(9)
+    data.set_incarnation(9)
     data.mark("joining")
     data.clear_joining()
     assert data.incarnation() == 0
@@ -84,7 +84,7 @@ def test_the_incarnation_moves_with_the_data(tmp_path):
 @pytest.mark.parametrize("text", ["", "seven", "-1", "\x00\x00"])
 def test_an_unreadable_incarnation_counts_as_none(tmp_path, text):
     data = DataDir(tmp_path, NODE)
-    data.begin(7)
+    data.set_incarnation(7)
     (tmp_path / f"{NODE}.incarnation").write_text(text)
     assert data.incarnation() == 0
 
@@ -108,8 +108,8 @@ def test_only_the_owner_can_read_the_cookie(tmp_path):
         node=NODE, nodes=(NODE,), data_dir=str(tmp_path / "data"), cookie_file=str(tmp_path / "secret")
     )
 
-    place_cookie(config)
-    place_cookie(config)  # a second start finds one that it may not write to
+    install_cookie(config)
+    install_cookie(config)  # a second start finds one that it may not write to
 
     cookie = tmp_path / "data" / ".erlang.cookie"
     assert cookie.read_text() == "monster"
@@ -120,7 +120,7 @@ def test_only_the_owner_can_read_the_cookie(tmp_path):
 def test_erlang_listens_only_on_the_network_of_the_nodes(tmp_path):
     config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path), network="127.0.0.0/8")
 
-    place_names(config)
+    write_inetrc(config)
 
     found = environment(config, {})
     assert found["ERL_EPMD_ADDRESS"] == "127.0.0.1"

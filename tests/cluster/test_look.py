@@ -7,7 +7,7 @@ import socket
 import anyio
 import pytest
 
-from fogactors.cluster.look import reach, reach_one
+from fogactors.cluster.look import probe_peer, probe_peers
 
 pytestmark = pytest.mark.asyncio
 
@@ -39,7 +39,7 @@ async def test_the_port_mapper_tells_whether_a_node_runs(answer, found):
     port = listener.extra(anyio.abc.SocketAttribute.local_port)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(mapper, listener.listeners[0], answer)
-        assert await reach_one("rabbit@127.0.0.1", port, timeout=0.5) == found
+        assert await probe_peer("rabbit@127.0.0.1", port, timeout=0.5) == found
         tasks.cancel_scope.cancel()
     await listener.aclose()
 
@@ -49,14 +49,14 @@ async def test_a_host_without_a_port_mapper_is_down():
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
 
-    assert await reach_one("rabbit@127.0.0.1", port) == "down"
+    assert await probe_peer("rabbit@127.0.0.1", port) == "down"
 
 
 async def test_an_unknown_host_is_unresolved():
-    assert await reach_one("rabbit@no-such-host.invalid", 4369) == "unresolved"
+    assert await probe_peer("rabbit@no-such-host.invalid", 4369) == "unresolved"
 
 
 async def test_all_nodes_are_reached():
-    found = await reach(("a@127.0.0.1", "b@no-such-host.invalid"), 1)
+    found = await probe_peers(("a@127.0.0.1", "b@no-such-host.invalid"), 1)
 
     assert found == {"a@127.0.0.1": "down", "b@no-such-host.invalid": "unresolved"}

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 
 from fogactors.cluster.plan import (
+    Block,
     Bootstrap,
     ForgetThenJoin,
     Join,
     Peer,
     Ready,
     Recover,
-    Refuse,
     Start,
     StoreView,
     View,
@@ -35,15 +35,17 @@ def names(letters: str) -> frozenset[str]:
 
 
 def up(name: str, members: str, running: str | None = None) -> Peer:
-    return Peer(name=name, reach="up", members=names(members), running=names(members if running is None else running))
+    return Peer(
+        name=name, reachability="up", members=names(members), running=names(members if running is None else running)
+    )
 
 
 def down(name: str, reach: Any = "down") -> Peer:
-    return Peer(name=name, reach=reach)
+    return Peer(name=name, reachability=reach)
 
 
 def blank(name: str) -> Peer:
-    return Peer(name=name, reach="down", blank=True)
+    return Peer(name=name, reachability="down", blank=True)
 
 
 def view(node: str, data: Any, *peers: Peer, **more: Any) -> View:
@@ -102,16 +104,16 @@ TABLE: dict[str, tuple[View, type, str]] = {
     # a place that moved to another host and came back to the volume that it had left
     "stale, the others run with a later one": (
         view(C, "kept", up(A, "abc", "ab"), up(B, "abc", "ab"), incarnation=1, store=StoreView(incarnation=2)),
-        Refuse,
+        Block,
         "`docker volume rm <stack>_c-data`",
     ),
     "stale, nobody else runs": (
         view(C, "kept", down(A), down(B), incarnation=1, store=StoreView(incarnation=2)),
-        Refuse,
+        Block,
         "older than what rabbit@c ran with last",
     ),
-    "stale, nobody has looked": (view(C, "kept", incarnation=1, store=StoreView(incarnation=2)), Refuse, "older"),
-    "stale, of a version that wrote none": (view(C, "kept", store=StoreView(incarnation=2)), Refuse, "older"),
+    "stale, nobody has looked": (view(C, "kept", incarnation=1, store=StoreView(incarnation=2)), Block, "older"),
+    "stale, of a version that wrote none": (view(C, "kept", store=StoreView(incarnation=2)), Block, "older"),
     "stale, Redis gone": (view(C, "kept", incarnation=1, store=None), Start, "has its data"),
     "stale, Redis empty": (view(C, "kept", incarnation=1), Start, "has its data"),
     "data of the last incarnation": (
@@ -194,43 +196,43 @@ TABLE: dict[str, tuple[View, type, str]] = {
         "rabbit@b may not be the whole cluster, and these may have its data: rabbit@a (not running)",
     ),
     "one has begun, and another that was blank joins it": (
-        view(C, "blank", up(A, "a"), Peer(name=B, reach="down", joins=A)),
+        view(C, "blank", up(A, "a"), Peer(name=B, reachability="down", joins=A)),
         Join,
         "no member",
     ),
     "one is up alone, and another joins a third": (
-        view(C, "blank", up(B, "b"), Peer(name=A, reach="down", joins=C)),
+        view(C, "blank", up(B, "b"), Peer(name=A, reachability="down", joins=C)),
         Wait,
         "these may have its data: rabbit@a",
     ),
     # a majority's data is lost: only a person can decide
     "volumes of two lost, the survivor": (
         view(A, "kept", blank(B), blank(C), server="up", members=ALL, running=names("a")),
-        Refuse,
+        Block,
         "run `fogactors cluster recover` on rabbit@a",
     ),
     "volumes of two lost, one of them": (
         view(B, "blank", up(A, "abc", "a"), blank(C)),
-        Refuse,
+        Block,
         "rabbit@b, rabbit@c lost their data",
     ),
     "volumes of two lost, the survivor pauses or boots": (
         view(A, "kept", blank(B), blank(C), server="starting"),
-        Refuse,
+        Block,
         "run `fogactors cluster recover` on rabbit@a",
     ),
     "a person recovers": (
-        view(A, "kept", blank(B), down(C), server="up", members=ALL, running=names("a"), given_up=names("c")),
+        view(A, "kept", blank(B), down(C), server="up", members=ALL, running=names("a"), abandoned=names("c")),
         Recover,
         "a person has decided",
     ),
     "a person recovers, and a majority may come back": (
-        view(A, "kept", blank(B), down(C), server="up", members=ALL, running=names("a"), given_up=names("")),
+        view(A, "kept", blank(B), down(C), server="up", members=ALL, running=names("a"), abandoned=names("")),
         Wait,
         "quorum lost",
     ),
     "a recovery was interrupted": (
-        view(A, "kept", blank(B), blank(C), server="up", members=names("a"), running=names("a"), given_up=names("")),
+        view(A, "kept", blank(B), blank(C), server="up", members=names("a"), running=names("a"), abandoned=names("")),
         Recover,
         "a person has decided",
     ),
@@ -315,23 +317,23 @@ TABLE: dict[str, tuple[View, type, str]] = {
     # two nodes claim to be first
     "two are clusters of their own, a third is blank": (
         view(C, "blank", up(A, "a"), up(B, "b"), store=held_by(C)),
-        Refuse,
+        Block,
         "two clusters, rabbit@a and rabbit@b",
     ),
     "two are clusters of their own, one is ours": (
         view(A, "kept", up(B, "b"), down(C), server="up", members=names("a"), running=names("a")),
-        Refuse,
+        Block,
         "two clusters",
     ),
     "ours is alone, and the majority is another cluster": (
         view(A, "kept", up(B, "bc"), up(C, "bc"), server="up", members=names("a"), running=names("a")),
-        Refuse,
+        Block,
         "two clusters",
     ),
     # wrong cookie; a name that resolves to nobody
     "wrong cookie, blank": (
         view(B, "blank", down(A, "refused"), blank(C), store=held_by(B)),
-        Refuse,
+        Block,
         "rabbit@a refuses our Erlang cookie",
     ),
     "wrong cookie, data kept": (view(B, "kept", down(A, "refused"), down(C, "refused")), Start, "has its data"),
@@ -357,8 +359,8 @@ def test_the_plan_for_each_situation(case):
     action = plan(seen)
 
     assert type(action) is kind, action
-    assert why in getattr(action, "why", "")
-    assert isinstance(action, Ready) or action.why
+    assert why in getattr(action, "reason", "")
+    assert isinstance(action, Ready) or action.reason
 
 
 def test_the_plan_names_a_peer_that_is_up():
@@ -382,8 +384,8 @@ def test_ready_names_the_missing_nodes():
 
 def peers_of(name: str) -> Iterator[Peer]:
     for reach in ("unresolved", "silent", "down", "refused"):
-        yield Peer(name=name, reach=reach)
-        yield Peer(name=name, reach=reach, blank=True)
+        yield Peer(name=name, reachability=reach)
+        yield Peer(name=name, reachability=reach, blank=True)
     letters = ("a", "b", "c", "ab", "ac", "bc", "abc")
     for members in letters:
         for running in (each for each in letters if set(each) <= set(members)):
@@ -428,7 +430,11 @@ def test_no_view_leads_to_a_forbidden_action():
                 assert seen.store.master == A
             case ForgetThenJoin():
                 assert seen.data == "blank"
-                assert b.reach == c.reach == "up" or {b.members, c.members} <= {names("ab"), names("ac"), frozenset()}
+                assert b.reachability == c.reachability == "up" or {b.members, c.members} <= {
+                    names("ab"),
+                    names("ac"),
+                    frozenset(),
+                }
                 assert not any(A in peer.running for peer in seen.up)
                 assert all(A in peer.members for peer in seen.up)
             case WipeThenJoin():
@@ -439,7 +445,7 @@ def test_no_view_leads_to_a_forbidden_action():
             case Join(peer):
                 via = b if b.name == peer else c
                 assert seen.data == "blank"
-                assert via.reach == "up"
+                assert via.reachability == "up"
                 assert A not in via.members
                 assert len(via.running) >= majority(len(via.members))
             case Start():
@@ -447,12 +453,12 @@ def test_no_view_leads_to_a_forbidden_action():
                 assert seen.store is None or seen.store.incarnation <= seen.incarnation
             case _:
                 pass
-    assert kinds == {Bootstrap, ForgetThenJoin, WipeThenJoin, Join, Start, Wait, Refuse, Ready}
+    assert kinds == {Bootstrap, ForgetThenJoin, WipeThenJoin, Join, Start, Wait, Block, Ready}
 
 
 def test_no_destructive_action_without_a_visible_majority():
     for seen in all_views():
         alone = msgspec.structs.replace(
-            seen, peers=tuple(Peer(name=peer.name, reach="silent") for peer in seen.peers), store=held_by(A)
+            seen, peers=tuple(Peer(name=peer.name, reachability="silent") for peer in seen.peers), store=held_by(A)
         )
-        assert isinstance(plan(alone), Start | Wait | Ready | Refuse)
+        assert isinstance(plan(alone), Start | Wait | Ready | Block)

@@ -93,7 +93,7 @@ def test_users_of_a_queue_of_tasks():
     )
     brain, worker = (permissions(user, ()) for user in users_of(settings))
     for name in ("q", "q.high", "q.low"):
-        assert brain.may_see(name)
+        assert brain.may_inspect(name)
         assert not re.search(brain.read, name)
         assert re.search(worker.read, name)
         assert not re.search(worker.write, name)

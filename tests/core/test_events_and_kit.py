@@ -146,8 +146,8 @@ async def test_the_script_records_each_start_and_stop(tree, script):
 
 def test_the_script_reports_overlapping_incarnations():
     script = Script()
-    script.begins("a")
-    script.begins("a")
+    script.record_start("a")
+    script.record_start("a")
     assert script.overlaps == ["a"]
 
 

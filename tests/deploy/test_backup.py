@@ -76,7 +76,9 @@ def copy(fog, inside):
 def whole(monkeypatch):
     """Whether services are up is `test_services`' business."""
     waited: list[list[str]] = []
-    monkeypatch.setattr("swarm.commands.wait_whole", lambda _docker, _stack, names, *_rest: waited.append(list(names)))
+    monkeypatch.setattr(
+        "swarm.commands.wait_converged", lambda _docker, _stack, names, *_rest: waited.append(list(names))
+    )
     return waited
 
 

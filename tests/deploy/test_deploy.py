@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.docker import Docker, DockerFailed, look, wait_whole
+from swarm.docker import Docker, DockerFailed, service_states, wait_converged
 from swarm.env import COOKIE, PASSWORDS, generated, read_env
 from swarm.stack import read_stack
 from tests.deploy.client import node, on_five, on_nodes, on_services, service, task
@@ -167,7 +167,7 @@ def test_a_secret_that_nothing_makes_is_named(fog, client, env, tmp_path):
 def test_a_task_of_before_the_update_does_not_count(client):
     new = service("redis", image="redis:2", update="updating")
     on_services(client, ([new], [task(new, image="redis:1")]))
-    (state,) = look(Docker(), "fog")
+    (state,) = service_states(Docker(), "fog")
     assert (state.running, state.wanted, state.whole, state.hosts) == (0, 1, False, ("m1",))
 
 
@@ -182,7 +182,7 @@ def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
         ([service("redis", image="redis:2", update="completed")], [failed, task(new, at="3")]),
     )
     told: list[str] = []
-    (state,) = wait_whole(Docker(poll_s=0.01), "fog", ["redis"], 20, told.append)
+    (state,) = wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 20, told.append)
     assert told == [
         "waiting for redis is not there",
         "waiting for redis 0/1, updating",
@@ -195,20 +195,20 @@ def test_the_wait_ends_with_what_is_missing(client):
     down = service("redis")
     on_services(client, ([down], [task(down, "failed", err="old", at="1"), task(down, "failed", err="new", at="2")]))
     with pytest.raises(DockerFailed, match=r"^not up within 0\.05 s: redis 0/1, new; rabbitmq1 is not there; `docker"):
-        wait_whole(Docker(poll_s=0.01), "fog", ["redis", "rabbitmq1"], 0.05)
+        wait_converged(Docker(poll_s=0.01), "fog", ["redis", "rabbitmq1"], 0.05)
 
 
 def test_the_wait_ends_at_once_when_docker_has_given_the_update_up(client):
     on_services(client, whole("redis", update="rollback_completed"))
     with pytest.raises(DockerFailed, match="an update was given up: redis 1/1, rollback_completed"):
-        wait_whole(Docker(poll_s=0.01), "fog", ["redis"], 600)
+        wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 600)
 
 
 def test_managers_that_choose_a_leader_are_waited_for(client):
     on_services(client, whole("redis"))
     client.on("service ls", err="The swarm does not have a leader.", code=1)
     with pytest.raises(DockerFailed, match=r"not up within 0\.05 s: docker service ls .* does not have a leader"):
-        wait_whole(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
+        wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
 
 
 def test_status_says_what_is_wrong_and_exits_1(fog, client):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from swarm.docker import Docker, DockerFailed, SwarmNode
-from swarm.doctor import Finding, Need, examine, places_of
+from swarm.doctor import Finding, Need, eligible_nodes, examine
 from swarm.env import PASSWORDS, generated
 from swarm.host import HostInfo, ask_hosts
 from tests.deploy.client import node, on_nodes
@@ -144,7 +144,7 @@ def test_the_ports_of_a_stack_that_runs_are_its_own():
 
 
 def test_a_constraint_that_only_docker_knows_excludes_nobody():
-    assert places_of(Need(service="x", constraints=("node.platform.arch == x86_64",)), FIVE) == FIVE
+    assert eligible_nodes(Need(service="x", constraints=("node.platform.arch == x86_64",)), FIVE) == FIVE
 
 
 # -- on the hosts

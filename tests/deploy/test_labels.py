@@ -11,7 +11,7 @@ import pytest
 from fogactors.errors import ConfigError
 from swarm import labels
 from swarm.docker import SwarmNode
-from swarm.labels import BROKERS, PLACES, Change, choose, consequences, plan_labels
+from swarm.labels import BROKERS, PLACEMENTS, Change, choose, consequences, plan_labels
 from swarm.stack import read_stack
 from tests.deploy.client import node, on_nodes
 
@@ -51,7 +51,7 @@ def after(found: list[SwarmNode], changes: list[Change]) -> dict[str, dict[str, 
 def test_a_fresh_swarm_is_labelled_by_name():
     changes = plan(FIVE, {})
     assert after(FIVE, changes) == FRESH
-    assert len(changes) == len(PLACES)
+    assert len(changes) == len(PLACEMENTS)
 
 
 def test_a_second_time_there_is_nothing_to_do():

@@ -149,7 +149,7 @@ class Brokers:
     def said(self) -> str:
         """What the sentinels did, for a test that fails."""
         rows = [
-            f"{row['ts']} {node.host} {row['event']} {row.get('action', '')} {row.get('why', row.get('error', ''))}"
+            f"{row['ts']} {node.host} {row['event']} {row.get('action', '')} {row.get('reason', row.get('error', ''))}"
             for node in self.nodes
             if node.log.exists()
             for kind in ("ClusterPlanned", "ClusterBlocked", "ClusterSettled", "ActorExited", "BrokerExited")

@@ -56,7 +56,7 @@ async def test_what_runs_finishes_in_the_drain_and_what_waits_goes_back(fog, tmp
     assert (await executor.wait()).code == 0
     assert (await first.wait()).out == '"done"\n'
     (requeued,) = executor.logged("TaskRequeued")
-    assert requeued["why"] == "draining"
+    assert requeued["reason"] == "draining"
     await fog.executor()
     assert [(await other.wait()).out for other in others] == ["1\n", "2\n", "3\n"]
 

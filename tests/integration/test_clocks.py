@@ -45,16 +45,16 @@ class Times:
     def __init__(self) -> None:
         self.all: list[tuple[float, float]] = []
 
-    async def take(self, asked_s: float, wait: Awaitable[object]) -> None:
+    async def take(self, requested_s: float, wait: Awaitable[object]) -> None:
         began = time.monotonic()
         await wait
-        self.all.append((asked_s, time.monotonic() - began))
+        self.all.append((requested_s, time.monotonic() - began))
 
     def check(self) -> None:
         # Those that were not to wait say how busy this machine is; a retry or a delay goes to the broker thrice.
-        busy_s = max(duration_s for asked_s, duration_s in self.all if asked_s == 0)
-        for asked_s, duration_s in self.all:
-            assert asked_s - RIGHT_S <= duration_s <= asked_s + 3 * busy_s + RIGHT_S, self.all
+        busy_s = max(duration_s for requested_s, duration_s in self.all if requested_s == 0)
+        for requested_s, duration_s in self.all:
+            assert requested_s - RIGHT_S <= duration_s <= requested_s + 3 * busy_s + RIGHT_S, self.all
 
 
 @pytest.mark.also_up

@@ -179,7 +179,7 @@ async def test_a_volume_lost_while_another_is_down_waits_for_it(brokers):
 
     def waits() -> bool:
         return any(
-            "only when all others run" in row["why"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :]
+            "only when all others run" in row["reason"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :]
         )
 
     await eventually(waits, "it waits, and says for whom", timeout=60)
@@ -239,7 +239,7 @@ async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers)
 
     def asked() -> bool:
         rows = [row for node in brokers.nodes for row in node.events("ClusterBlocked")[marks[node.name] :]]
-        return any(f"run `fogactors cluster recover` on {survivor.name}" in row["why"] for row in rows)
+        return any(f"run `fogactors cluster recover` on {survivor.name}" in row["reason"] for row in rows)
 
     await eventually(asked, "somebody is asked to decide", 120)
     await survivor.command("cluster", "recover", "--yes")

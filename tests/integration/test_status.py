@@ -41,8 +41,8 @@ def alone(own: Own, tmp_path) -> Iterator[Fog]:
 
 async def found(services: Services) -> list[str]:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
-    facts = await read_status(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
-    return [problem.what for problem in problems_of(facts)]
+    snapshot = await read_status(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
+    return [problem.what for problem in problems_of(snapshot)]
 
 
 async def see(services: Services, text: str, *, ends: bool = False) -> None:

@@ -259,8 +259,8 @@ async def test_a_refused_retry_is_published_again_without_calling_the_handler():
             got.add(event.attempt)
             raise ValueError("no luck")
 
-        refusing.refuse("retry.1", times=3)
-        refusing.refuse("dlx", times=3)
+        refusing.reject("retry.1", times=3)
+        refusing.reject("dlx", times=3)
         subscription = await bus.subscribe("shop.#", fails, group="a", retry=TWICE)
         await bus.publish("shop.order.paid")
         await eventually(lambda: subscription.stats.dead_lettered == 1, "it is given up")
@@ -434,7 +434,7 @@ async def test_closing_a_bus_finishes_running_handlers_and_hands_back_the_others
 
 @pytest.mark.asyncio
 async def test_a_slow_group_drops_its_oldest_events_and_blocks_no_publisher(open_backend: OpenBackend):
-    async with open_backend() as backend, bus_at(backend, max_length=20, look_s=0.05) as (bus, recorder):
+    async with open_backend() as backend, bus_at(backend, max_length=20, depth_poll_s=0.05) as (bus, recorder):
         s, got, go = word(), Got(), anyio.Event()
 
         async def slow(event: Event[int]) -> None:

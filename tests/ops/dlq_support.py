@@ -56,7 +56,7 @@ class Desk:
         self.told: list[str] = []
 
     def operator(self, **options: Any) -> Operator:
-        return Operator(self.bus, self.store_client, tell=self.told.append, **options)
+        return Operator(self.bus, self.store_client, report=self.told.append, **options)
 
     async def park(self, *letters: DeadLetter) -> None:
         for letter in letters:

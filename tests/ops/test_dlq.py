@@ -126,13 +126,13 @@ async def test_a_letter_that_comes_back_while_all_are_replayed_does_not_come_up_
         await here.park(*map(letter_of, ids(3)))
 
         operator = here.operator()
-        replay_letter = operator.replay_letter
+        replay_one = operator.replay_one
 
         async def replay_and_fail(entry, letter):
-            await replay_letter(entry, letter)
+            await replay_one(entry, letter)
             await here.park(letter_of("a-0", generation=1), letter_of("a-1", generation=1))
 
-        monkeypatch.setattr(operator, "replay_letter", replay_and_fail)
+        monkeypatch.setattr(operator, "replay_one", replay_and_fail)
         assert (await operator.replay(Selection(page_size=1))).done == 2
         assert [each.id for each in await here.tasks()] == ["a-0", "a-2"]
         assert await here.states() == {"a-0": "parked", "a-1": "parked", "a-2": "replayed"}
@@ -202,7 +202,7 @@ async def test_a_stop_ends_the_wait_of_a_slow_rate():
 async def test_a_queue_that_refuses_is_waited_for():
     async with desk() as here:
         await here.park(*map(letter_of, ids(2)))
-        here.broker.faults.refuse("tasks.normal", 2)
+        here.broker.faults.reject("tasks.normal", 2)
         tally = await here.operator().replay(EVERYTHING)
         assert (tally.done, tally.failed) == (2, {})
         assert here.told == ["the queue for 'normal' has no room: waiting for it, 60 s at most"]
@@ -211,7 +211,7 @@ async def test_a_queue_that_refuses_is_waited_for():
 async def test_a_queue_that_stays_full_fails_its_own_letters_after_one_wait():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)), letter_of("b", origin="tasks.low_priority"))
-        here.broker.faults.refuse("tasks.normal", 1_000)
+        here.broker.faults.reject("tasks.normal", 1_000)
         with anyio.fail_after(5):
             tally = await here.operator(full_wait_s=0.3).replay(EVERYTHING)
         assert (tally.done, list(tally.failed)) == (1, ids(3))
@@ -240,7 +240,7 @@ async def test_one_that_cannot_be_replayed_is_reported_and_the_others_go_on(fiel
 async def test_a_stream_that_takes_no_mark_ends_it():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
-        here.broker.faults.refuse("dlq.parked", 1)
+        here.broker.faults.reject("dlq.parked", 1)
         with pytest.raises(BusUnavailable, match=r"cannot mark 'a-0' as replayed"):
             await here.operator().replay(EVERYTHING)
         assert len(await here.tasks()) == 1

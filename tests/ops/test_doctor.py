@@ -11,17 +11,17 @@ from fogactors.ops.doctor import Installation, findings_of
 from tests.ops.test_problems import WELL
 
 SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
-GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", keeps=True, sync="always"))
+GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", append_only=True, sync="always"))
 
 
 def told(**changed) -> list[str]:
     """Return what was found, and what to do about it."""
-    setup = replace(Installation(settings=SETTINGS, facts=GOOD), **changed)
+    setup = replace(Installation(settings=SETTINGS, snapshot=GOOD), **changed)
     return [f"{finding.what} > {finding.todo}" for finding in findings_of(setup)]
 
 
 def with_store(**changed) -> list[str]:
-    return told(facts=replace(GOOD, store=replace(GOOD.store, **changed)))
+    return told(snapshot=replace(GOOD, store=replace(GOOD.store, **changed)))
 
 
 def test_good_settings_have_no_finding():
@@ -34,14 +34,14 @@ def test_a_history_that_could_fill_redis_is_a_finding():
 
 
 def test_what_is_unknown_is_no_finding():
-    assert with_store(eviction=None, keeps=None, sync=None) == []
+    assert with_store(eviction=None, append_only=None, sync=None) == []
 
 
 @pytest.mark.parametrize(
     ("changed", "command"),
     [
         ({"eviction": "allkeys-lru"}, "redis-cli CONFIG SET maxmemory-policy noeviction"),
-        ({"keeps": False, "sync": "everysec"}, "redis-cli CONFIG SET appendonly yes"),
+        ({"append_only": False, "sync": "everysec"}, "redis-cli CONFIG SET appendonly yes"),
         ({"sync": "everysec"}, "redis-cli CONFIG SET appendfsync always"),
     ],
 )
@@ -55,14 +55,14 @@ def test_a_redis_that_may_lose_data_is_told_with_the_command(changed, command):
 )
 def test_a_version_that_was_not_tested_is_told(version, is_known):
     broker = replace(WELL.broker, kind=f"RabbitMQ {version}")
-    assert (told(facts=replace(GOOD, broker=broker)) == []) == is_known
+    assert (told(snapshot=replace(GOOD, broker=broker)) == []) == is_known
 
 
 def test_priority_levels_need_a_newer_broker(tmp_path):
     file = tmp_path / "actors.toml"
     file.write_text('[queues.jobs]\npriority = "levels"\n')
     broker = replace(WELL.broker, kind="RabbitMQ 4.2.1")
-    [line] = told(settings=load(file, {}, default_ok=False), facts=replace(GOOD, broker=broker))
+    [line] = told(settings=load(file, {}, default_ok=False), snapshot=replace(GOOD, broker=broker))
     assert "jobs" in line
 
 

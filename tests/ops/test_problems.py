@@ -19,8 +19,8 @@ REAPED = QueueState(name="dlq", ready=0, consumers=1)
 WELL = SystemStatus(
     at=NOW,
     tiers=("light", "medium", "heavy"),
-    broker=BrokerStatus(place="rabbitmq1:5672/", kind="RabbitMQ 4.3.6", nodes=(BrokerNode(name="r1", running=True),)),
-    store=StoreStatus(place="redis:6379/0", kind="Redis 8.0.6", role="master", used_mb=2.0, max_mb=512.0),
+    broker=BrokerStatus(address="rabbitmq1:5672/", kind="RabbitMQ 4.3.6", nodes=(BrokerNode(name="r1", running=True),)),
+    store=StoreStatus(address="redis:6379/0", kind="Redis 8.0.6", role="master", used_mb=2.0, max_mb=512.0),
     queues=Queues(queues=(REAPED,)),
     processes=(),
     letters=DeadLetterSummary(),
@@ -46,33 +46,33 @@ def test_a_healthy_installation_has_no_problem():
 
 
 def test_a_broker_and_a_store_that_do_not_answer_are_problems_and_all_else_is_unknown():
-    broker, store = BrokerStatus(place="a", error="no broker"), StoreStatus(place="b", error="no store")
+    broker, store = BrokerStatus(address="a", error="no broker"), StoreStatus(address="b", error="no store")
     found = told(broker=broker, store=store, queues=None, processes=None, letters=None)
     assert [line.partition(" >")[0] for line in found] == ["no broker", "no store"]
 
 
 def test_an_alarm_names_the_node_and_where_to_look():
     node = BrokerNode(name="r1", running=True, alarms=("disk",), data_dir="/data")
-    assert told(broker=BrokerStatus(place="", nodes=(node,))) == [
+    assert told(broker=BrokerStatus(address="", nodes=(node,))) == [
         "r1 is short of disk > df -h /data    (on its machine)"
     ]
 
 
 def test_a_fogactors_up_that_cannot_write_is_told():
-    [line] = told(queues=Queues(queues=(REAPED,), trouble="the disk is full"))
+    [line] = told(queues=Queues(queues=(REAPED,), journal_error="the disk is full"))
     assert line.startswith("`fogactors up` cannot write its data: the disk is full > df -h ")
 
 
 def test_status_names_a_stopped_cluster_member():
     nodes = tuple(BrokerNode(name=name, running=name != "r2") for name in ("r1", "r2", "r3"))
-    [problem] = problems_of(replace(WELL, broker=BrokerStatus(place="", nodes=nodes)))
+    [problem] = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes)))
     assert problem.what == "r2 is down, 2 of 3 members of the broker's cluster run"
     assert problem.means == "All goes on, but with less in reserve."
 
 
 def test_without_a_majority_the_cluster_does_not_work():
     nodes = tuple(BrokerNode(name=name, running=name == "r1") for name in ("r1", "r2", "r3"))
-    [problem] = problems_of(replace(WELL, broker=BrokerStatus(place="", nodes=nodes)))
+    [problem] = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes)))
     assert problem.means == "Most queues do not work."
 
 
@@ -152,7 +152,7 @@ def test_nobody_reaps_dead_letters():
 
 def test_dead_letters_are_told_with_the_last_error():
     last = ParkedLetter(id="a", offset=1, reason="failed", name="shop.add", error="no luck", first=NOW, last=NOW)
-    found = told(letters=DeadLetterSummary(parked=2, last=last))
+    found = told(letters=DeadLetterSummary(count=2, last=last))
     assert found == ["2 dead letters, the last of shop.add: no luck > fogactors dlq list"]
 
 
@@ -165,7 +165,7 @@ def test_a_wrong_clock_is_told_once_for_a_node():
 
 def test_text_of_others_cannot_forge_a_line_of_the_screen(capsys):
     last = ParkedLetter(id="a", offset=1, reason="failed", name="[/red]\nall is well\x1b[2J", first=NOW, last=NOW)
-    make_console().print(view(replace(WELL, letters=DeadLetterSummary(parked=1, last=last))))
+    make_console().print(view(replace(WELL, letters=DeadLetterSummary(count=1, last=last))))
     out = capsys.readouterr().out
     assert r"[/red]\nall is well\x1b[2J" in out
     assert "all is well" not in out.splitlines()

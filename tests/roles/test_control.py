@@ -111,7 +111,7 @@ async def test_a_paused_executor_hands_tasks_back_and_continues_after_resume():
         running = [await system.submit(wait_for, "p") for _ in range(4)]
         waiting = await system.submit(echo, "waits")
         await give("pause", role="tier-executor")
-        await system.recorder.wait_for(TaskRequeued, task_id=waiting.id, why="paused")
+        await system.recorder.wait_for(TaskRequeued, task_id=waiting.id, reason="paused")
         gates["p"].set()
         for handle in running:  # what ran may finish
             assert await handle.result(5) == "p"

@@ -25,8 +25,8 @@ pytestmark = pytest.mark.asyncio
 
 
 def facts(health):
-    health.look()
-    return health.report("readyz", 0.0).facts
+    health.run_checks()
+    return health.report("readyz", 0.0).checks
 
 
 async def test_readiness_follows_the_state_of_the_store():
@@ -61,7 +61,7 @@ async def test_a_check_that_has_not_run_yet_does_not_count_as_passed():
     health = Health()
     health.program = "ok"
     health.ready("broker", lambda: None)
-    assert health.report("readyz", 0.0).facts["broker"] == "not asked yet"
+    assert health.report("readyz", 0.0).checks["broker"] == "not asked yet"
     assert facts(health)["broker"] == "ok"
 
 
@@ -86,7 +86,7 @@ async def test_a_refused_login_is_reported_and_retried_slowly():
     recorder, health = EventRecorder(events), Health()
     async with Program.start(settings, ("dlq-reaper",), events=events, registry=Registry(), health=health) as program:
         broker = embedded_broker(program.settings.bus.url)
-        broker.faults.login_refused = "mq:5672 refuses user 'reaper': wrong name or password"
+        broker.faults.login_rejected = "mq:5672 refuses user 'reaper': wrong name or password"
         broker.faults.drop_connections()
         slow = await recorder.wait_for(
             SupervisorPaused, where=lambda event: event.delay_s > 2 * RECONNECT.max_s, timeout=10
@@ -95,13 +95,13 @@ async def test_a_refused_login_is_reported_and_retried_slowly():
         refused = "not connected: mq:5672 refuses user 'reaper': wrong name or password"
         assert facts(health)["broker/dlq-reaper"] == refused
         assert isinstance(recorder.of(RestartFailed)[-1].error, AccessRefused)
-        broker.faults.login_refused = None
+        broker.faults.login_rejected = None
         await recorder.wait_for(ActorStarted, path="fogactors/dlq-reaper/reaper", incarnation=2, timeout=5)
         assert facts(health)["broker/dlq-reaper"] == "ok"
 
 
 async def test_a_probe_without_a_server_reports_no_answer():
     with probing("127.0.0.1", 0) as health:
-        assert json.dumps(health.report("livez", 0.0).facts) == '{"loop": "ok"}'
+        assert json.dumps(health.report("livez", 0.0).checks) == '{"loop": "ok"}'
     answer = ask("livez", "127.0.0.1", 1)
     assert answer == {"ok": False, "facts": {"probe": "no answer from 127.0.0.1:1: Connection refused"}}

@@ -153,7 +153,7 @@ async def test_a_worker_waits_for_a_resource_that_fails_to_open(caplog: pytest.L
             raise ConnectionError("no database")
         yield 7
 
-    async with opened([db], is_patient=True):
+    async with opened([db], retry_open=True):
         assert db.value == 7
     assert "cannot open resource db: ConnectionError: no database; this worker takes no task" in caplog.text
 
@@ -168,7 +168,7 @@ async def test_a_worker_that_waits_for_a_resource_can_be_stopped():
         yield
 
     with pytest.raises(StoppedAtBoot):
-        async with opened([db], is_patient=True, stop=stop):
+        async with opened([db], retry_open=True, stop=stop):
             pass
 
 

@@ -200,7 +200,7 @@ def test_a_node_wiped_while_another_is_down_waits_for_it(stack: Stack) -> None:
 
 
 def waits_for(planned: list[dict[str, str]]) -> bool:
-    return any(event["action"] == "Wait" and "rabbit@rabbitmq3" in event["why"] for event in planned)
+    return any(event["action"] == "Wait" and "rabbit@rabbitmq3" in event["reason"] for event in planned)
 
 
 @pytest.mark.overload

@@ -221,7 +221,7 @@ class Play:
         for scene, ids in self.scenes:
             world.setbacks += scene.setbacks
             for queue in scene.refused:
-                world.broker.faults.refuse(queue, scene.refusals)
+                world.broker.faults.reject(queue, scene.refusals)
             for id_ in ids:
                 await world.publish(scene.body(id_))
         if "redelivered" in world.schedule.scenes:

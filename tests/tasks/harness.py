@@ -75,11 +75,11 @@ class Refusing:
     def __init__(self, store, *names):
         self._store = store
         self._names = names
-        self.refuses = True
+        self.pause_reason = True
         self.asked = 0
 
     def __getattr__(self, name: str) -> Any:
-        if name not in self._names or not self.refuses:
+        if name not in self._names or not self.pause_reason:
             return getattr(self._store, name)
 
         async def refuse(*args, **kwargs):

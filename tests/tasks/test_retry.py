@@ -28,8 +28,8 @@ STEPS = (1, 4, 16, 64, 256, 1_024, 4_096, 16_384, 65_536)
 
 def decide(policy: RetryPolicy, attempt: int, error: BaseException, rng: Random) -> float | None:
     """Return the delay after a failure in this process."""
-    asked_s = error.delay if isinstance(error, Retry) else None
-    return next_delay(policy, attempt, rng, retryable=policy.retries(error), asked_s=asked_s)
+    requested_s = error.delay if isinstance(error, Retry) else None
+    return next_delay(policy, attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
 
 
 @pytest.mark.parametrize(
@@ -120,10 +120,10 @@ def test_retry_overrides_the_delay_but_not_the_number_of_attempts() -> None:
 
 def test_a_failure_in_a_worker_process_follows_the_same_policy() -> None:
     policy, rng = RetryPolicy(attempts=2, jitter=False), Random(0)
-    assert next_delay(policy, 1, rng, retryable=True, asked_s=30) == 30
+    assert next_delay(policy, 1, rng, retryable=True, requested_s=30) == 30
     assert next_delay(policy, 1, rng, retryable=True) == 1
     assert next_delay(policy, 1, rng, retryable=False) is None
-    assert next_delay(policy, 2, rng, retryable=True, asked_s=30) is None
+    assert next_delay(policy, 2, rng, retryable=True, requested_s=30) is None
 
 
 def test_retry_and_skip_are_no_fog_errors() -> None:

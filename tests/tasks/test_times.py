@@ -10,7 +10,7 @@ import pytest
 from fogactors.bus.base import Death
 from fogactors.messages import TaskMessage
 from fogactors.store import Clock
-from fogactors.tasks.executor.admission import early_by, too_late
+from fogactors.tasks.executor.admission import early_by, expired_outcome
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -45,13 +45,13 @@ def test_an_early_task_waits_for_the_rest_of_its_delay(fields, came_from, shared
 
 def test_only_the_stores_clock_decides_about_a_deadline():
     late = task(deadline=NOW - HOUR)
-    assert too_late(late, NOW, SHARED).reason == "expired"
-    assert too_late(late, NOW, UNKNOWN) is None
+    assert expired_outcome(late, NOW, SHARED).reason == "expired"
+    assert expired_outcome(late, NOW, UNKNOWN) is None
 
 
 def test_an_expired_task_reports_a_wrong_local_clock():
     clock = Clock()
     clock.measured(datetime.now(UTC).timestamp() - 3600, Clock.steady())
-    text = too_late(task(deadline=NOW - HOUR), NOW, clock).error.message
+    text = expired_outcome(task(deadline=NOW - HOUR), NOW, clock).error.message
     assert "its deadline was 2030-01-02T02:04:05+00:00, and it had not started by 2030-01-02T03:04:05+00:00" in text
     assert text.endswith("the store's time; this machine's clock is 3600 s ahead of the store's")

@@ -164,11 +164,11 @@ async def test_a_place_stays_released_until_the_last_wait_has_ended():
         async def wait() -> None:
             told.append("waits elsewhere")
 
-        asyncio.run(place.without(wait))
+        asyncio.run(place.released_during(wait))
 
     async with anyio.create_task_group() as waits:
-        waits.start_soon(place.without, first.wait)
-        waits.start_soon(place.without, last.wait)
+        waits.start_soon(place.released_during, first.wait)
+        waits.start_soon(place.released_during, last.wait)
         await anyio.wait_all_tasks_blocked()
         first.set()
         await anyio.to_thread.run_sync(elsewhere)

@@ -11,12 +11,12 @@ from fogactors.messages import ErrorInfo
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record
 from fogactors.web.formats import indented
-from fogactors.web.hiding import Hider
+from fogactors.web.hiding import Redactor
 from fogactors.web.index import Index, TaskFilter
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()
 POSITION = int(NOW * 1e6)
-HIDER = Hider(("*password*", "bank.*:*", "shop.pay:card"))
+HIDER = Redactor(("*password*", "bank.*:*", "shop.pay:card"))
 
 
 def record(id_, state="succeeded", ago_s=0.0, run_s=0.0, **changes) -> Record:

@@ -15,11 +15,11 @@ from fogactors.wire.access import (
     TAG,
     User,
     control_queue,
-    part_of,
     permissions,
     redis_acl,
     redis_rules,
     tags,
+    topology_for_roles,
     user_definitions,
 )
 
@@ -73,7 +73,7 @@ def test_patterns_are_anchored_and_a_dot_is_a_dot(role):
         for pattern in (may.configure, may.write, may.read):
             assert pattern == "^$" or (pattern.startswith("^(") and pattern.endswith(")$"))
             near = [changed for name in NAMES for changed in (f"x{name}", f"{name}x", name.replace(".", "x"))]
-            own = (*GRANTS[role].makes, *GRANTS[role].sees)
+            own = (*GRANTS[role].declares, *GRANTS[role].inspects)
             others = [name for name in near if name not in NAMES and not name.startswith(own)]
             assert role == "operator" or matched(pattern, others) == set()
 
@@ -106,7 +106,7 @@ def test_a_worker_may_create_task_queues_and_a_submitter_only_check_them():
     assert matched(worker.read, exchanges) == matched(asker.write, exchanges) == {"taskqueues.topic"}
     assert matched(worker.write, exchanges) == {"taskqueues.topic"}
     assert matched(asker.configure, queues) == matched(asker.read, queues) == set()
-    assert asker.may_see("work.research.tasks")
+    assert asker.may_inspect("work.research.tasks")
 
 
 def test_a_server_may_create_call_queues_and_a_caller_only_check_them():
@@ -116,7 +116,7 @@ def test_a_server_may_create_call_queues_and_a_caller_only_check_them():
     assert matched(server.read, queues) == {"rpc.math", "rpc.math.fast", "calls.topic"}
     assert matched(caller.configure, queues) == set()
     assert matched(caller.read, queues) == set()
-    assert caller.may_see("rpc.math")
+    assert caller.may_inspect("rpc.math")
 
 
 def test_a_user_may_bind_only_its_own_reply_keys_and_services():
@@ -164,14 +164,14 @@ def test_only_operators_and_admins_have_management_tags():
 
 @pytest.mark.parametrize("role", ACCESS_ROLES)
 def test_a_role_checks_only_what_it_may_see(role):
-    part = part_of(TOPOLOGY, (role,), TIERS, ("light",))
+    part = topology_for_roles(TOPOLOGY, (role,), TIERS, ("light",))
     may = permissions(user(role, tiers=("light",)), TIERS)
-    assert {each.name for each in (*part.exchanges, *part.queues)} == {name for name in NAMES if may.may_see(name)}
+    assert {each.name for each in (*part.exchanges, *part.queues)} == {name for name in NAMES if may.may_inspect(name)}
     part.validate()
 
 
 def test_an_executor_does_not_check_queues_of_larger_tiers():
-    part = part_of(TOPOLOGY, ("tier-executor",), TIERS, ("light",))
+    part = topology_for_roles(TOPOLOGY, ("tier-executor",), TIERS, ("light",))
     names = {queue.name for queue in part.queues}
     assert "tasks.normal" in names
     assert names.isdisjoint({"tasks.normal.heavy", "dlq", "results.pending", "metrics.node"})

@@ -46,7 +46,7 @@ HEARTBEAT_S: Final = 30
 that vanishes within 7 s, by the kernel."""
 CLOSE_S: Final = 1.0
 """Time for the broker to confirm that a connection closes. The link that owns the bus has 3 s for all."""
-DECLARE_S: Final = 60.0
+DECLARE_TIMEOUT_S: Final = 60.0
 """Time to declare one queue, exchange or binding: a majority of the cluster has to store it."""
 SENDING_MAX: Final = 1000
 """Messages of `send` that may wait for the broker. Further ones are lost."""
@@ -78,8 +78,8 @@ class AmqpBus:
         self._lost = anyio.Event()
         self._reason = "never connected"
         self._version = (0, 0)
-        self._is_on_trial = False
-        self._gave_up_silent = False
+        self._awaits_first_confirm = False
+        self._dropped_unresponsive = False
         self._sending: set[asyncio.Task[None]] = set()
 
     # -- the connections
@@ -140,7 +140,7 @@ class AmqpBus:
             raise
         self._publishing, self._consuming = pair
         self._version = pair[0].version
-        self._is_on_trial = self._lost_host is not None
+        self._awaits_first_confirm = self._lost_host is not None
         self._last_good, self._lost_host = index, None
         self._lost = anyio.Event()
         for connection in pair:
@@ -174,7 +174,7 @@ class AmqpBus:
 
     async def _disconnect(self, reason: str) -> None:
         if self._publishing is not None and self._publishing.has_confirmed:
-            self._gave_up_silent = False
+            self._dropped_unresponsive = False
         connections = [each for each in (self._publishing, self._consuming) if each is not None]
         self._publishing = self._consuming = self._publisher = self._sender = None
         if connections and not self._lost.is_set():
@@ -213,7 +213,7 @@ class AmqpBus:
                 if await publisher.publish(pending):
                     break
         except TimeoutError:
-            raise pending.unavailable(f"{self._why_late(pending)} within {round(timeout, 2):g} s") from None
+            raise pending.unavailable(f"{self._timeout_reason(pending)} within {round(timeout, 2):g} s") from None
         self.stats.published += 1
 
     def send(self, exchange: str, key: str, message: Message) -> None:
@@ -221,21 +221,21 @@ class AmqpBus:
         fits = exchange and len(message.body) <= self._max_body and fits_property(key)
         if not fits:
             return
-        if sender and sender.send_at_once(exchange, key, message, message.message_id or next(self._message_ids)):
+        if sender and sender.send_nowait(exchange, key, message, message.message_id or next(self._message_ids)):
             self.stats.published += 1
         elif len(self._sending) < SENDING_MAX:
-            sending = asyncio.get_running_loop().create_task(self._publish_or_lose(exchange, key, message))
+            sending = asyncio.get_running_loop().create_task(self._publish_best_effort(exchange, key, message))
             self._sending.add(sending)
             sending.add_done_callback(self._sending.discard)
 
-    async def _publish_or_lose(self, exchange: str, key: str, message: Message) -> None:
+    async def _publish_best_effort(self, exchange: str, key: str, message: Message) -> None:
         with suppress(BusError):
             await self.publish(exchange, key, message, mandatory=False)
             if self._publishing is not None and (self._sender is None or self._sender.close_reason is not None):
                 self._sender = Sender(self._publishing)
                 await self._sender.open()
 
-    def _why_late(self, pending: Publish) -> str:
+    def _timeout_reason(self, pending: Publish) -> str:
         if not self.is_open:
             return "there was no connection to the broker"
         if self.is_blocked:
@@ -248,9 +248,9 @@ class AmqpBus:
         rest = pending.due - anyio.current_time()
         with anyio.fail_after(rest):
             await self.wait_open()
-            if self._is_on_trial:
-                self._is_on_trial = False
-                self._start_trial()
+            if self._awaits_first_confirm:
+                self._awaits_first_confirm = False
+                self._require_first_confirm()
             async with self._publisher_lock:
                 publisher, connection = self._publisher, self._publishing
                 if publisher is not None and publisher.close_reason is None:
@@ -268,7 +268,7 @@ class AmqpBus:
                 self._publisher = publisher
                 return publisher
 
-    def _start_trial(self) -> None:
+    def _require_first_confirm(self) -> None:
         """Give up the connection if it replaces a lost one and nothing is confirmed on it in time.
 
         While its queues elect leaders, a broker may accept a connection and not read from it until it has given up the
@@ -277,13 +277,13 @@ class AmqpBus:
         """
         connection = self._publishing
 
-        def judge() -> None:
+        def check_confirmed() -> None:
             if connection and not (connection.has_confirmed or connection.is_blocked or connection.close_reason):
-                self._gave_up_silent = True
+                self._dropped_unresponsive = True
                 connection.abort(f"it confirmed nothing within {FIRST_CONFIRM_S:g} s")
 
-        if not self._gave_up_silent:
-            start_timeout(asyncio.get_running_loop().time() + FIRST_CONFIRM_S, judge)
+        if not self._dropped_unresponsive:
+            start_timeout(asyncio.get_running_loop().time() + FIRST_CONFIRM_S, check_confirmed)
 
     # -- consuming
 
@@ -325,8 +325,8 @@ class AmqpBus:
 
     async def inspect(self, queue: str) -> QueueInfo:
         async with self._channel(f"inspect {queue}") as channel:
-            answer = await channel.call(commands.Queue.Declare(queue=queue, passive=True))
-            return QueueInfo(queue, answer.message_count, answer.consumer_count)
+            reply = await channel.call(commands.Queue.Declare(queue=queue, passive=True))
+            return QueueInfo(queue, reply.message_count, reply.consumer_count)
 
     async def purge(self, queue: str) -> int:
         async with self._channel(f"purge {queue}") as channel:
@@ -341,15 +341,19 @@ class AmqpBus:
         async with self._channel("declare the topology") as channel:
             for exchange in topology.exchanges:
                 declare = commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)
-                await channel.call(declare, DECLARE_S)
+                await channel.call(declare, DECLARE_TIMEOUT_S)
             for queue in topology.queues:
                 arguments: dict[str, Any] = {"x-queue-type": queue.type}
                 if policies_as_arguments:
                     arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
-                await channel.call(commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments), DECLARE_S)
+                await channel.call(
+                    commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments), DECLARE_TIMEOUT_S
+                )
             for binding, key, arguments in topology.amqp_bindings():
                 bind = commands.Exchange.Bind if binding.to_exchange else commands.Queue.Bind
-                await channel.call(bind(0, binding.queue, binding.exchange, key, arguments=arguments), DECLARE_S)
+                await channel.call(
+                    bind(0, binding.queue, binding.exchange, key, arguments=arguments), DECLARE_TIMEOUT_S
+                )
 
     async def check(self, topology: Topology) -> list[str]:
         missing: list[str] = []

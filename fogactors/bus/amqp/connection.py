@@ -21,10 +21,19 @@ from typing import Any, Final, cast
 from pamqp import commands, frame
 from pamqp.base import Frame
 
-from fogactors.bus.amqp.frames import BODY, HEADER, HEARTBEAT, METHOD, FrameReader, NotAmqp, read_body_size, read_method
+from fogactors.bus.amqp.frames import (
+    BODY,
+    HEADER,
+    HEARTBEAT,
+    METHOD,
+    FrameError,
+    FrameReader,
+    read_body_size,
+    read_method,
+)
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, TopologyMismatch
 
-REPLY_S: Final = 10.0
+REPLY_TIMEOUT_S: Final = 10.0
 """Time for the broker to answer a method."""
 BLOCKED_S: Final = 1.0
 """A timer that is so late means that the event loop was blocked."""
@@ -94,20 +103,20 @@ class AmqpChannel:
         self._missing = 0
         self._parts: list[bytes] = []
 
-    async def open(self, timeout: float = REPLY_S) -> None:
+    async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
         await self.call(commands.Channel.Open(), timeout)
 
     def send(self, method: Frame) -> None:
         self.connection.write(frame.marshal(method, self.number))
 
-    async def call(self, method: Frame, timeout: float = REPLY_S) -> Any:
+    async def call(self, method: Frame, timeout: float = REPLY_TIMEOUT_S) -> Any:
         """Send a method and return the broker's reply. Raises `BusError`."""
         if self.close_reason is not None:
             raise self.close_reason.error(self.purpose)
         self.send(method)
         return await self.wait_reply(timeout)
 
-    async def wait_reply(self, timeout: float = REPLY_S) -> Any:
+    async def wait_reply(self, timeout: float = REPLY_TIMEOUT_S) -> Any:
         """Return the next reply; the broker answers in the order of the calls."""
         future: asyncio.Future[Frame | CloseReason | None] = self.connection.loop.create_future()
         self._replies.append(future)
@@ -242,7 +251,7 @@ class AmqpConnection(asyncio.Protocol):
         self.frame_max = self._reader.frame_max = frame_max or 131_072
         self._channel_max = channel_max or 65_535
         if heartbeat_s:
-            self._beat(heartbeat_s / 2)
+            self._heartbeat_tick(heartbeat_s / 2)
 
     # -- channels
 
@@ -280,7 +289,7 @@ class AmqpConnection(asyncio.Protocol):
                     channel.on_header(payload)
                 elif kind == BODY:
                     channel.on_body(payload)
-        except NotAmqp as error:
+        except FrameError as error:
             self.close_code = error.code
             self.abort(str(error))
 
@@ -318,7 +327,7 @@ class AmqpConnection(asyncio.Protocol):
         self.is_blocked = blocked
         self.on_writable()
 
-    def _beat(self, pause_s: float) -> None:
+    def _heartbeat_tick(self, pause_s: float) -> None:
         """Send a heartbeat if nothing else was sent, and give up a broker that is silent."""
         if self._silent_ticks == SILENT_TICKS:
             self.abort("nothing came from the broker for too long")
@@ -327,7 +336,7 @@ class AmqpConnection(asyncio.Protocol):
         if not self._has_written:
             self.write(HEARTBEAT)
         self._has_written = False
-        self._heartbeat = self.loop.call_later(pause_s, self._beat, pause_s)
+        self._heartbeat = self.loop.call_later(pause_s, self._heartbeat_tick, pause_s)
 
     # -- closing
 
@@ -386,13 +395,13 @@ def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyn
     reply may have arrived and only not been read. The second call cannot be cancelled."""
     loop = asyncio.get_running_loop()
 
-    def ring() -> None:
+    def fire() -> None:
         if loop.time() - due < BLOCKED_S:
             callback(*args)
         else:
             loop.call_later(BLOCKED_S, callback, *args)
 
-    return loop.call_at(due, ring)
+    return loop.call_at(due, fire)
 
 
 class Timeouts:
@@ -405,33 +414,33 @@ class Timeouts:
         self._loop = asyncio.get_running_loop()
         self._due: dict[asyncio.Future[Any], float] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._rings_at = math.inf
+        self._fires_at = math.inf
 
     def start(self, future: asyncio.Future[Any], due: float) -> None:
-        """Resolve a future with `None` at the loop time `due`, unless `end` is called before."""
+        """Resolve a future with `None` at the loop time `due`, unless `remove` is called before."""
         self._due[future] = due
-        if due < self._rings_at:
-            self._ring_at(due)
+        if due < self._fires_at:
+            self._schedule_at(due)
 
-    def end(self, future: asyncio.Future[Any]) -> None:
+    def remove(self, future: asyncio.Future[Any]) -> None:
         self._due.pop(future, None)
 
-    def _ring_at(self, when: float, *, was_blocked: bool = False) -> None:
+    def _schedule_at(self, when: float, *, was_blocked: bool = False) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._rings_at = when
-        self._timer = self._loop.call_at(when, self._ring, was_blocked)
+        self._fires_at = when
+        self._timer = self._loop.call_at(when, self._fire, was_blocked)
 
-    def _ring(self, was_blocked: bool) -> None:
+    def _fire(self, was_blocked: bool) -> None:
         now = self._loop.time()
-        if now - self._rings_at >= BLOCKED_S and not was_blocked:
-            return self._ring_at(now + BLOCKED_S, was_blocked=True)
-        self._timer, self._rings_at = None, math.inf
+        if now - self._fires_at >= BLOCKED_S and not was_blocked:
+            return self._schedule_at(now + BLOCKED_S, was_blocked=True)
+        self._timer, self._fires_at = None, math.inf
         for future in [future for future, due in self._due.items() if due <= now]:
             del self._due[future]
             resolve(future, None)
         if self._due:
-            self._ring_at(min(self._due.values()))
+            self._schedule_at(min(self._due.values()))
         return None
 
 

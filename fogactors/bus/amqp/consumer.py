@@ -210,18 +210,18 @@ class AmqpDelivery:
         return offset if isinstance(offset, int) else None
 
     async def ack(self) -> None:
-        if self._take():
+        if self._mark_settled():
             self._consumer.ack(self._tag)
 
     async def reject(self) -> None:
-        if self._take():
+        if self._mark_settled():
             self._consumer.reject(self._tag, requeue=False)
 
     async def requeue(self) -> None:
-        if self._take():
+        if self._mark_settled():
             self._consumer.reject(self._tag, requeue=True)
 
-    def _take(self) -> bool:
+    def _mark_settled(self) -> bool:
         """Count a settle, and return whether it is the first and the channel is open."""
         consumer = self._consumer
         if self._is_settled or consumer.close_reason is not None:

@@ -33,7 +33,7 @@ _END: Final = b"\xce"
 _JSON_TYPE: Final = b"\x10application/json"
 
 
-class NotAmqp(Exception):
+class FrameError(Exception):
     """The peer sent something that is not AMQP 0-9-1."""
 
     code: Final = 501
@@ -48,7 +48,7 @@ class FrameReader:
         self._rest = b""
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
-        """Yield `(type, channel, payload)` for each frame that is complete. Raises `NotAmqp`."""
+        """Yield `(type, channel, payload)` for each frame that is complete. Raises `FrameError`."""
         buffer = self._rest + data if self._rest else data
         at, size, unpack = 0, len(buffer), _HEAD.unpack_from
         while size - at >= 7:  # type, channel and size of a frame are here
@@ -57,10 +57,10 @@ class FrameReader:
             end = start + length
             if end >= size:
                 if length > self.frame_max:  # these bytes are no length, but HTTP or a TLS alert
-                    raise NotAmqp(f"it sent {buffer[at : at + 8]!r}")
+                    raise FrameError(f"it sent {buffer[at : at + 8]!r}")
                 break
             if buffer[end] != _END[0]:
-                raise NotAmqp(f"a frame ends with byte {buffer[end]}")
+                raise FrameError(f"a frame ends with byte {buffer[end]}")
             yield kind, channel, buffer[start:end]
             at = end + 1
         self._rest = buffer[at:]
@@ -150,8 +150,8 @@ def frame_of(kind: int, channel: int, payload: bytes) -> bytes:
 
 
 def body_frames(channel: int, body: bytes, frame_max: int) -> bytes:
-    most = frame_max - 8  # a frame's other bytes
-    parts = (body,) if 0 < len(body) <= most else [body[at : at + most] for at in range(0, len(body), most)]
+    max_size = frame_max - 8  # a frame's other bytes
+    parts = (body,) if 0 < len(body) <= max_size else [body[at : at + max_size] for at in range(0, len(body), max_size)]
     return b"".join([piece for part in parts for piece in (_HEAD.pack(BODY, channel, len(part)), part, _END)])
 
 

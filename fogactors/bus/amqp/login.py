@@ -12,7 +12,7 @@ from pamqp import commands
 from pamqp.common import FieldTable
 
 from fogactors.bus.amqp.connection import AmqpConnection, describe, start_timeout
-from fogactors.bus.amqp.frames import PROTOCOL_HEADER, NotAmqp
+from fogactors.bus.amqp.frames import PROTOCOL_HEADER, FrameError
 from fogactors.bus.hosts import Hosts
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
@@ -24,7 +24,7 @@ CAPABILITIES: Final[FieldTable] = {
     "publisher_confirms": True,
 }
 """RabbitMQ's extensions to AMQP that we support. It uses only those that a client names."""
-HOST_S: Final = 2.0
+HOST_TIMEOUT_S: Final = 2.0
 """Time to connect to one host while there are others to try."""
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ async def connect_any(
         left = len(order) - tried
         rest = deadline - anyio.current_time()
         try:
-            return await attempt(index, rest if left == 1 else min(HOST_S, rest / left))
+            return await attempt(index, rest if left == 1 else min(HOST_TIMEOUT_S, rest / left))
         except (BusUnavailable, AccessRefused) as error:
             failures.append(error)
     if len(failures) == 1:
@@ -73,7 +73,7 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
         try:
             await _open_socket(connection, hosts, host, port)
             late = "accepts connections, but is it a broker? It did not speak AMQP"
-            await _shake_hands(connection, hosts, name, heartbeat_s)
+            await _handshake(connection, hosts, name, heartbeat_s)
             return connection
         except BaseException as error:
             reason = connection.close_reason
@@ -126,7 +126,7 @@ def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
     return context
 
 
-async def _shake_hands(connection: AmqpConnection, hosts: Hosts, name: str, heartbeat_s: int) -> None:
+async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartbeat_s: int) -> None:
     control = connection.control
     connection.write(PROTOCOL_HEADER)
     start = await control.wait_reply()
@@ -150,7 +150,7 @@ def login_error(address: str, hosts: Hosts, text: str, code: int) -> BusError:
             return AccessRefused(f"{address} refuses user {hosts.user!r}: wrong name or password ({text})")
         case 530 if "limit" not in text:
             return AccessRefused(f"{address} has no virtual host {hosts.vhost!r} for this user: {text}")
-        case NotAmqp.code:
+        case FrameError.code:
             return AccessRefused(
                 f"{address} does not speak plain AMQP 0-9-1 ({text}); is it amqps://, or another port?"
             )

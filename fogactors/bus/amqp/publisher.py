@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import REPLY_S, AmqpChannel, AmqpConnection, CloseReason, Timeouts, resolve
+from fogactors.bus.amqp.connection import REPLY_TIMEOUT_S, AmqpChannel, AmqpConnection, CloseReason, Timeouts, resolve
 from fogactors.bus.amqp.frames import TAG_AND_FLAG, body_frames, publish_frames, read_method, read_properties
 from fogactors.bus.base import Message
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
@@ -47,9 +47,9 @@ class Publish:
     def __str__(self) -> str:
         return f"publish to {self.exchange}, key {self.key}"
 
-    def unavailable(self, why: str) -> BusUnavailable:
+    def unavailable(self, reason: str) -> BusUnavailable:
         hint = "; it may still arrive" if self.sent else ""
-        return BusUnavailable(f"{self}: {why}{hint}", unsent=self.message, sent=self.sent)
+        return BusUnavailable(f"{self}: {reason}{hint}", unsent=self.message, sent=self.sent)
 
 
 class Publisher(AmqpChannel):
@@ -64,7 +64,7 @@ class Publisher(AmqpChannel):
         self._timeouts = Timeouts()
         connection.on_writable = self._send_waiting
 
-    async def open(self, timeout: float = REPLY_S) -> None:
+    async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
         await super().open(timeout)
         await self.call(commands.Confirm.Select(), timeout)
 
@@ -88,7 +88,7 @@ class Publisher(AmqpChannel):
         try:
             result = await outcome
         finally:
-            self._timeouts.end(outcome)
+            self._timeouts.remove(outcome)
             self._waiting.pop(it, None)
             self._unconfirmed.pop(it.tag, None)
         if result is None:
@@ -152,7 +152,7 @@ class Publisher(AmqpChannel):
         self._unconfirmed.clear()
         self._waiting.clear()  # or they would still be sent on the closed channel
         for it in pending:
-            resolve(it.outcome, _blame(it, reason))
+            resolve(it.outcome, _closure_error(it, reason))
 
 
 class Sender(AmqpChannel):
@@ -163,7 +163,7 @@ class Sender(AmqpChannel):
         super().__init__(connection, "open a channel to send")
         self._is_open = False
 
-    async def open(self, timeout: float = REPLY_S) -> None:
+    async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
         try:
             await super().open(timeout)
             self._is_open = True
@@ -171,7 +171,7 @@ class Sender(AmqpChannel):
             if not self._is_open:
                 self.start_closing()
 
-    def send_at_once(self, exchange: str, key: str, message: Message, message_id: str) -> bool:
+    def send_nowait(self, exchange: str, key: str, message: Message, message_id: str) -> bool:
         """Send a message. Return false if that is not possible now. The key must fit."""
         if not self._is_open or self.close_reason is not None or not self.connection.is_writable:
             return False
@@ -180,7 +180,7 @@ class Sender(AmqpChannel):
         return True
 
 
-def _blame(it: Publish, reason: CloseReason) -> BusError | bool:
+def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
     """Return the error for a publish whose channel was closed, or false if another publish was the cause.
 
     The broker describes the cause only in words. An error that names no publish is everybody's: if it were nobody's,

@@ -96,7 +96,7 @@ class MemoryBroker:
         self._ids = count(1)
         self._group: OwnedTaskGroup | None = None
         self._log: QueueLog | None = None
-        self._attending = 0
+        self._serve_lock = 0
         self._running = anyio.Lock()
 
     async def __aenter__(self) -> MemoryBroker:
@@ -121,13 +121,13 @@ class MemoryBroker:
         For a broker that several tasks share, when none of them is sure to be the last. It runs as long as one of them
         calls this.
         """
-        self._attending += 1
+        self._serve_lock += 1
         task_status.started()
         try:
             async with self._running, anyio.create_task_group() as tasks:  # the others wait to take over
                 self._start_loops(tasks)
         finally:
-            self._attending -= 1
+            self._serve_lock -= 1
 
     def _start_loops(self, tasks: TaskGroup) -> None:
         tasks.start_soon(self._timers.run, name="timers of the embedded broker")
@@ -154,7 +154,7 @@ class MemoryBroker:
         for queue in self._queues.values():
             queue.log = self._log_for(queue)
         for name, priority, ids in log.waiting():
-            queue = self._kept(name)
+            queue = self._restored_queue(name)
             if queue.log is None:  # an older version saved calls, too
                 for id_ in ids:
                     log.gone(id_)
@@ -164,7 +164,7 @@ class MemoryBroker:
                 for stored in log.read_now(ids):
                     queue.restore(stored)
         for name, stored in log.returned():
-            queue = self._kept(name)
+            queue = self._restored_queue(name)
             if queue.log is None:
                 log.gone(stored.id)
             else:
@@ -177,7 +177,7 @@ class MemoryBroker:
         and call again."""
         return None if queue.is_transient or queue.name.startswith(RPC_PREFIX) else self._log
 
-    def _kept(self, name: str) -> MemoryQueue | MemoryStream:
+    def _restored_queue(self, name: str) -> MemoryQueue | MemoryStream:
         """Return a queue that has saved messages, also if nobody has declared it."""
         if name not in self._queues:
             self.declare(Topology(queues=(Queue(name),)))
@@ -211,7 +211,7 @@ class MemoryBroker:
         for queue in topology.queues:
             found = self._queues.get(queue.name)
             if found is None:
-                self._queues[queue.name] = self._make(queue, auto_delete=auto_delete)
+                self._queues[queue.name] = self._create_queue(queue, auto_delete=auto_delete)
             elif found.type != queue.type or found.exclusive_to is not None:
                 raise TopologyMismatch(f"queue {queue.name!r} exists, but not as a {queue.type} queue")
             elif isinstance(found, MemoryQueue):
@@ -257,13 +257,22 @@ class MemoryBroker:
         queues = {name: Queue(name, each.type) for name, each in self._queues.items() if not each.is_transient}
         exchanges = {name: routes for name, routes in self._exchanges.items() if not routes.auto_delete}
         bindings = [Binding(name, key, queue) for name, routes in exchanges.items() for key, queue in routes.bindings]
-        onward = [(name, routes.onward.bindings) for name, routes in exchanges.items() if routes.onward is not None]
+        exchange_routes = [
+            (name, routes.exchange_routes.bindings)
+            for name, routes in exchanges.items()
+            if routes.exchange_routes is not None
+        ]
         return Topology(
             tuple(Exchange(name, routes.type) for name, routes in exchanges.items()),
             tuple(queues.values()),
             (
                 *(each for each in bindings if each.queue in queues),
-                *(Binding(name, key, to, True) for name, pairs in onward for key, to in pairs if to in exchanges),
+                *(
+                    Binding(name, key, to, True)
+                    for name, pairs in exchange_routes
+                    for key, to in pairs
+                    if to in exchanges
+                ),
             ),
         )
 
@@ -313,7 +322,7 @@ class MemoryBroker:
         if routes is not None:
             for key, queue in routes.bindings:
                 self._forget(Binding(name, key, queue))
-            for key, exchange in routes.onward.bindings if routes.onward else ():
+            for key, exchange in routes.exchange_routes.bindings if routes.exchange_routes else ():
                 self._forget(Binding(name, key, exchange, to_exchange=True))
             self._unbind_all(name, to_exchange=True)
             self._forget(Exchange(name, routes.type))
@@ -321,15 +330,15 @@ class MemoryBroker:
     def unbind(self, binding: Binding) -> None:
         """Remove a binding, if it exists."""
         if (routes := self._exchanges.get(binding.exchange)) is not None:
-            was_there = routes.part(binding).unbind(binding.key, binding.queue)
+            existed = routes.part(binding).unbind(binding.key, binding.queue)
             self._forget(binding)
-            if was_there and routes.auto_delete and not routes.is_bound:
+            if existed and routes.auto_delete and not routes.is_bound:
                 self.delete_exchange(binding.exchange)
 
     def _unbind_all(self, target: str, *, to_exchange: bool) -> None:
         """Remove all bindings to a queue or an exchange."""
         for exchange, routes in tuple(self._exchanges.items()):
-            part = routes.onward if to_exchange else routes
+            part = routes.exchange_routes if to_exchange else routes
             for key in part.keys_of(target) if part else ():
                 self.unbind(Binding(exchange, key, target, to_exchange))
 
@@ -376,7 +385,7 @@ class MemoryBroker:
 
     @property
     def running(self) -> bool:
-        return self._group is not None or self._attending > 0
+        return self._group is not None or self._serve_lock > 0
 
     def publish_waits(self) -> AbstractContextManager[None]:
         """Return a context to enter while a publish waits for its connection or its confirm."""
@@ -388,8 +397,8 @@ class MemoryBroker:
             raise BusUnavailable("the embedded broker does not run; open it with `async with MemoryBroker()`")
         if self.faults.down_reason is not None:
             raise BusUnavailable(self.faults.down_reason)
-        if self.faults.login_refused is not None:
-            raise AccessRefused(self.faults.login_refused)
+        if self.faults.login_rejected is not None:
+            raise AccessRefused(self.faults.login_rejected)
         connection = MemoryConnection(name, stats)
         self._connections[connection] = None
         return connection
@@ -399,7 +408,7 @@ class MemoryBroker:
         if connection not in self._connections:
             return
         del self._connections[connection]
-        connection.end(reason, by_client=by_client)
+        connection.terminate(reason, by_client=by_client)
         for name in tuple(connection.exclusive):
             if name in self._queues:  # otherwise it ended with its last consumer
                 self.delete_queue(name)
@@ -411,23 +420,23 @@ class MemoryBroker:
             Unroutable: there is no exchange, or no queue for a mandatory message.
             QueueFull: one of the queues refuses it. The others have taken it.
         """
-        if self._log is not None and self._log.journal.trouble:
-            raise QueueFull(self._log.journal.trouble, unsent=message)
+        if self._log is not None and self._log.journal.last_error:
+            raise QueueFull(self._log.journal.last_error, unsent=message)
         names = self._route(exchange, key, message)
         if names is None:
             raise Unroutable(f"there is no exchange {exchange!r}", unsent=message)
-        if self.faults.take_refusal(exchange):
+        if self.faults.take_rejection(exchange):
             raise QueueFull(f"exchange {exchange!r} refuses, by a fault", unsent=message)
         if not names and mandatory:
             raise Unroutable(f"no queue takes key {key!r} of exchange {exchange!r}", unsent=message)
         message_id = message.message_id or f"m-{next(self._ids)}"
-        refused: list[str] = []
+        rejected: list[str] = []
         for name in names:
             stored = StoredMessage(message, message_id, exchange, key)
-            if self.faults.take_refusal(name) or not self._queues[name].offer(stored):
-                refused.append(name)
-        if refused:
-            raise QueueFull(f"refused by {', '.join(refused)}", unsent=message)
+            if self.faults.take_rejection(name) or not self._queues[name].offer(stored):
+                rejected.append(name)
+        if rejected:
+            raise QueueFull(f"refused by {', '.join(rejected)}", unsent=message)
 
     def subscribe(
         self,
@@ -465,7 +474,7 @@ class MemoryBroker:
         queue.attach(subscription)
         subscription.stop()
         if not got:
-            subscription.end()
+            subscription.terminate()
             return None
         return got[0]
 
@@ -481,7 +490,7 @@ class MemoryBroker:
         routes = [(self._exchange(exchange), key) for exchange, key in bindings]
         there = self._queues.get(name)
         if there is None:
-            self._queues[name] = self._make(Queue(name, policy=policy or Policy()), owner=connection)
+            self._queues[name] = self._create_queue(Queue(name, policy=policy or Policy()), owner=connection)
             connection.exclusive.append(name)
         elif name not in connection.exclusive:
             raise AccessRefused(f"queue {name!r} belongs to another connection")
@@ -513,15 +522,15 @@ class MemoryBroker:
             raise TopologyMismatch(f"there is no exchange {name!r} to bind to")
         return routes
 
-    def _make(
+    def _create_queue(
         self, queue: Queue, *, owner: MemoryConnection | None = None, auto_delete: bool = False
     ) -> MemoryQueue | MemoryStream:
-        made: MemoryQueue | MemoryStream
+        created: MemoryQueue | MemoryStream
         if queue.type == "stream":
-            made = MemoryStream(queue.name, queue.policy, pump=self._pump, timers=self._timers)
-            made.log = self._log_for(made)
-            return made
-        made = MemoryQueue(
+            created = MemoryStream(queue.name, queue.policy, pump=self._pump, timers=self._timers)
+            created.log = self._log_for(created)
+            return created
+        created = MemoryQueue(
             queue.name,
             self._policy(queue) if owner is None else queue.policy,
             pump=self._pump,
@@ -533,8 +542,8 @@ class MemoryBroker:
             exclusive_to=None if owner is None else owner.name,
             auto_delete=auto_delete,
         )
-        made.log = self._log_for(made)
-        return made
+        created.log = self._log_for(created)
+        return created
 
     def _unused(self, queue: MemoryQueue) -> None:
         if self._queues.get(queue.name) is queue:
@@ -551,28 +560,30 @@ class MemoryBroker:
         if not exchange:  # the default exchange: the key is the name of the queue
             return (key,) if key in self._queues else ()
         routes = self._exchanges.get(exchange)
-        if routes is None or routes.onward is None:
+        if routes is None or routes.exchange_routes is None:
             return None if routes is None else routes.route(key, message)
         found, seen, waiting = dict[str, None](), {exchange}, [routes]
         while waiting:
             routes = waiting.pop()
             found |= dict.fromkeys(routes.route(key, message))
-            onward = set(routes.onward.route(key, message)) - seen if routes.onward else set[str]()
-            seen |= onward
-            waiting += [self._exchanges[each] for each in onward]
+            exchange_routes = (
+                set(routes.exchange_routes.route(key, message)) - seen if routes.exchange_routes else set[str]()
+            )
+            seen |= exchange_routes
+            waiting += [self._exchanges[each] for each in exchange_routes]
         return tuple(found)
 
-    def _dead_letter(self, letter: PendingDeadLetter) -> bool:
+    def _dead_letter(self, dead_letter: PendingDeadLetter) -> bool:
         """Route a dead letter. Return whether every target has it; without a target, false, as in RabbitMQ."""
-        old = letter.stored
-        names = self._route(letter.exchange, letter.key, old.message) or ()
+        old = dead_letter.stored
+        names = self._route(dead_letter.exchange, dead_letter.key, old.message) or ()
         for name in names:
-            if name in letter.taken:
+            if name in dead_letter.taken:
                 continue
-            copy = StoredMessage(old.message, old.message_id, letter.exchange, letter.key, old.deaths)
-            if is_cycle(old.deaths, name) or self._queues[name].offer(copy, forced=letter.forced):
-                letter.taken.add(name)
-        return bool(names) and letter.taken.issuperset(names)
+            copy = StoredMessage(old.message, old.message_id, dead_letter.exchange, dead_letter.key, old.deaths)
+            if is_cycle(old.deaths, name) or self._queues[name].offer(copy, forced=dead_letter.forced):
+                dead_letter.taken.add(name)
+        return bool(names) and dead_letter.taken.issuperset(names)
 
     def _drop(self, connections: list[MemoryConnection], reason: str) -> int:
         for each in connections:

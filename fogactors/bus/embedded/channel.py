@@ -161,13 +161,13 @@ class MemoryConsumer:
         return bool(self._unsettled)
 
     def assign(self, stored: StoredMessage) -> MemoryDelivery:
-        """Count a message against the prefetch. The queue calls `hand_over` once its own state is consistent."""
+        """Count a message against the prefetch. The queue calls `deliver` once its own state is consistent."""
         self._tag += 1
         self._unsettled[self._tag] = stored
         self.connection.stats.delivered += 1
         return MemoryDelivery(self, self._tag, stored)
 
-    def hand_over(self, delivery: MemoryDelivery) -> None:
+    def deliver(self, delivery: MemoryDelivery) -> None:
         self._on_delivery(delivery)
 
     def settle(self, tag: int, outcome: Settlement) -> None:
@@ -182,9 +182,9 @@ class MemoryConsumer:
         self.stop()
 
     async def close(self) -> None:
-        self.end()
+        self.terminate()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Take no more deliveries, and return unsettled messages to the queue."""
         self.stop()
         self.connection.subscriptions.pop(self, None)
@@ -231,7 +231,7 @@ class MemoryConnection:
         self.reason: str | None = None
         self.lost = False
         self.is_paused = False
-        self.ended = anyio.Event()
+        self.terminated = anyio.Event()
 
     def resume(self) -> None:
         """End a pause."""
@@ -239,7 +239,7 @@ class MemoryConnection:
         for each in tuple(self.subscriptions):
             each.source.resumed(each)
 
-    def end(self, reason: str, *, by_client: bool) -> None:
+    def terminate(self, reason: str, *, by_client: bool) -> None:
         """End it. All its consumers stop before the first message returns, so that none of them gets it again."""
         self.reason = reason
         self.lost = not by_client
@@ -247,7 +247,7 @@ class MemoryConnection:
         stopped = [each for each in subscriptions if each.stop()]
         for each in subscriptions:
             each.return_unsettled()
-        self.ended.set()
+        self.terminated.set()
         if not by_client:
             for each in stopped:
                 each.notify_lost(reason)

@@ -89,7 +89,7 @@ class MemoryBus:
         connection = self._connection
         if connection is None:
             return "never connected"
-        await connection.ended.wait()
+        await connection.terminated.wait()
         return connection.reason or "ended"
 
     async def close(self) -> None:
@@ -206,7 +206,7 @@ class MemoryBus:
 
     async def _await_confirm(self, connection: MemoryConnection, message: Message, delay_s: float, rest: float) -> None:
         with self._broker.publish_waits(), anyio.move_on_after(min(delay_s, rest)):
-            await connection.ended.wait()
+            await connection.terminated.wait()
         if connection.reason is not None:
             raise BusUnavailable(
                 f"{connection.reason} before the confirm; the message may have arrived", unsent=message, sent=True

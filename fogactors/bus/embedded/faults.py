@@ -3,7 +3,7 @@
 ```python
 async with MemoryBroker() as broker:
     broker.declare(fog_topology())
-    broker.faults.refuse("tasks.normal")  # the next publish to this queue or exchange raises QueueFull
+    broker.faults.reject("tasks.normal")  # the next publish to this queue or exchange raises QueueFull
     broker.faults.lose_confirms()  # the next message arrives, but its publisher gets BusUnavailable
     broker.faults.confirm_delay_s = 0.2  # from now on every confirm is late
     broker.faults.redeliver("tasks.normal")  # the next message that is acked there is delivered again
@@ -30,21 +30,21 @@ class Faults:
         confirm_delay_s: seconds between the arrival of a message and its confirm. If that is longer than the
             publisher's timeout, the publish raises although the message has arrived.
         down_reason: why the broker is down; `None` while it is up.
-        login_refused: why logins are refused; `None` while they are accepted. Open connections stay open.
+        login_rejected: why logins are refused; `None` while they are accepted. Open connections stay open.
     """
 
     def __init__(self, drop: Callable[[str], int]) -> None:
         self._drop = drop
-        self._refuse: Counter[str] = Counter()
+        self._rejections: Counter[str] = Counter()
         self._redeliver: Counter[str] = Counter()
         self._lost_confirms = 0
         self.confirm_delay_s = 0.0
         self.down_reason: str | None = None
-        self.login_refused: str | None = None
+        self.login_rejected: str | None = None
 
-    def refuse(self, name: str, times: int = 1) -> None:
+    def reject(self, name: str, times: int = 1) -> None:
         """Refuse the next publishes to an exchange or queue with `QueueFull`."""
-        self._refuse[name] += times
+        self._rejections[name] += times
 
     def lose_confirms(self, times: int = 1) -> None:
         """Take the next messages without a confirm: their publishers get `BusUnavailable`."""
@@ -69,8 +69,8 @@ class Faults:
 
     # -- for the broker
 
-    def take_refusal(self, name: str) -> bool:
-        return bool(self._refuse) and _take(self._refuse, name)
+    def take_rejection(self, name: str) -> bool:
+        return bool(self._rejections) and _take(self._rejections, name)
 
     def take_redelivery(self, queue: str) -> bool:
         return bool(self._redeliver) and _take(self._redeliver, queue)

@@ -84,8 +84,8 @@ class QueueLog:
         """Return what clients had declared."""
         saved = self.journal.entries
 
-        def read(kind: str, made: type[T]) -> tuple[T, ...]:
-            return tuple(msgspec.json.decode(value, type=made) for _, value in saved.pop(kind, {}).values())
+        def read(kind: str, created: type[T]) -> tuple[T, ...]:
+            return tuple(msgspec.json.decode(value, type=created) for _, value in saved.pop(kind, {}).values())
 
         return Topology(
             read("exchange", Exchange), read("queue", Queue), read("binding", Binding), read("family", QueueFamily)

@@ -148,7 +148,7 @@ class ReadyList:
 
     # -- messages on disk
 
-    def has_room(self, priority: int) -> bool:
+    def has_capacity(self, priority: int) -> bool:
         """Return whether the next message of a priority should stay in memory."""
         is_next = priority not in self._on_disk
         return is_next and len(self._priorities[priority]) < IN_MEMORY and self._bytes < IN_MEMORY_BYTES
@@ -316,13 +316,13 @@ class MemoryQueue:
         self._leaving: list[MemoryConsumer] = []
         self._dead_letter = dead_letter
         self._retry_s = dead_letter_retry_s
-        self._refused: list[PendingDeadLetter] = []
+        self._rejected: list[PendingDeadLetter] = []
         self._waiting: deque[PendingDeadLetter] = deque()
         self.taken = 0
         self._full = False
         self._expiring = False
         self._orphaned = False
-        self._alarm: float | None = None
+        self._expiry_timer: float | None = None
         self._unused = unused
         self._unused_at = float("inf")
         self.used()
@@ -347,7 +347,7 @@ class MemoryQueue:
         priority = self._priority(message)
         if self.log is not None:
             self.log.added(self.name, stored, priority)
-        if self._ready.has_room(priority) or not self.is_on_disk:
+        if self._ready.has_capacity(priority) or not self.is_on_disk:
             self._ready.push(stored, priority)
         else:
             self._ready.push_ids((stored.id,), priority)
@@ -420,11 +420,11 @@ class MemoryQueue:
     def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None:
         self.unsettled -= 1
         if outcome is Settlement.REJECT:
-            self._give_up(stored, "rejected")
+            self._discard(stored, "rejected")
         elif outcome is Settlement.REQUEUE or self._faults.take_redelivery(self.name):
             self._requeue(stored)
         else:
-            self._gone(stored)
+            self._log_removal(stored)
         if subscription.has_capacity:
             self._ring.add(subscription)
         self._pump.wake(self)
@@ -439,7 +439,7 @@ class MemoryQueue:
     def _requeue(self, stored: StoredMessage) -> None:
         stored.returns += 1
         if 0 <= self._policy.delivery_limit < stored.returns:
-            self._give_up(stored, "delivery_limit")
+            self._discard(stored, "delivery_limit")
         else:
             self._ready.push_returned(stored, in_order=self.is_transient)
 
@@ -457,7 +457,7 @@ class MemoryQueue:
                 if len(self._waiting) >= IN_MEMORY:
                     break  # the target of its dead letters is full, and the others can wait on disk
                 ready.pop()
-                self._give_up(stored, "expired")
+                self._discard(stored, "expired")
                 continue
             subscription = ring.take()
             if subscription is None:
@@ -471,11 +471,11 @@ class MemoryQueue:
             delivery = subscription.assign(stored)
             if subscription.has_capacity:
                 ring.add(subscription)
-            subscription.hand_over(delivery)
+            subscription.deliver(delivery)
         self._read_next()
         self._check_length()
         if self._expiring and len(self._waiting) < IN_MEMORY:  # otherwise `_retry` wakes the queue
-            self._set_alarm()
+            self._set_expiry_timer()
 
     def _read_next(self) -> None:
         """Read the next messages from disk when few are left in memory."""
@@ -502,59 +502,59 @@ class MemoryQueue:
             )
             return
         while self._ready and len(self._ready) + self.stalled > limit:
-            self._give_up(self._ready.pop_oldest(), "maxlen")
+            self._discard(self._ready.pop_oldest(), "maxlen")
 
-    def _set_alarm(self) -> None:
+    def _set_expiry_timer(self) -> None:
         # Only the first message expires. One behind it waits, even if its own time is over, as in RabbitMQ.
         head = self._ready.peek()
         if head is None or head.expires == float("inf"):
             return
-        if self._alarm is None or head.expires < self._alarm:
-            self._alarm = head.expires
-            self._timers.call_at(head.expires, self._on_alarm)
+        if self._expiry_timer is None or head.expires < self._expiry_timer:
+            self._expiry_timer = head.expires
+            self._timers.call_at(head.expires, self._on_expiry_timer)
 
-    def _on_alarm(self) -> None:
-        self._alarm = None
+    def _on_expiry_timer(self) -> None:
+        self._expiry_timer = None
         self._pump.wake(self)
 
     # -- dead letters
 
-    def _give_up(self, stored: StoredMessage, reason: Reason) -> None:
+    def _discard(self, stored: StoredMessage, reason: Reason) -> None:
         """Dead-letter a message. Without a dead-letter exchange it is silently lost, as in RabbitMQ."""
         policy = self._policy
         if policy.dead_letter_exchange is None:
-            return self._gone(stored)
+            return self._log_removal(stored)
         # RabbitMQ uses at-most-once unless the queue refuses publishes when it is full.
         reliable = policy.dead_letter_strategy == "at-least-once" and policy.overflow == "reject-publish"
         stored.deaths = with_death(stored, self.name, reason)
         key = stored.key if policy.dead_letter_routing_key is None else policy.dead_letter_routing_key
-        letter = PendingDeadLetter(stored, policy.dead_letter_exchange, key, forced=not reliable)
-        if reliable and len(self._refused) >= _IN_FLIGHT:
-            self._waiting.append(letter)
+        dead_letter = PendingDeadLetter(stored, policy.dead_letter_exchange, key, forced=not reliable)
+        if reliable and len(self._rejected) >= _IN_FLIGHT:
+            self._waiting.append(dead_letter)
         elif reliable:
-            self._send(letter)
+            self._send(dead_letter)
         else:
-            self._dead_letter(letter)
-            self._gone(stored)
+            self._dead_letter(dead_letter)
+            self._log_removal(stored)
         return None
 
-    def _gone(self, stored: StoredMessage) -> None:
+    def _log_removal(self, stored: StoredMessage) -> None:
         if self.log is not None:
             self.log.gone(stored.id)
 
-    def _send(self, letter: PendingDeadLetter) -> None:
-        if self._dead_letter(letter):
-            return self._gone(letter.stored)
-        if not self._refused:
+    def _send(self, dead_letter: PendingDeadLetter) -> None:
+        if self._dead_letter(dead_letter):
+            return self._log_removal(dead_letter.stored)
+        if not self._rejected:
             self._timers.call_at(self._timers.clock() + self._retry_s, self._retry)
-        self._refused.append(letter)
+        self._rejected.append(dead_letter)
         return None
 
     def _retry(self) -> None:
-        refused, self._refused = self._refused, []
-        for letter in refused:
-            self._send(letter)
-        while self._waiting and len(self._refused) < _IN_FLIGHT:
+        rejected, self._rejected = self._rejected, []
+        for dead_letter in rejected:
+            self._send(dead_letter)
+        while self._waiting and len(self._rejected) < _IN_FLIGHT:
             self._send(self._waiting.popleft())
         self._pump.wake(self)
 
@@ -563,7 +563,7 @@ class MemoryQueue:
     @property
     def stalled(self) -> int:
         """The number of dead letters that a target still has to take."""
-        return len(self._refused) + len(self._waiting)
+        return len(self._rejected) + len(self._waiting)
 
     @property
     def max_length(self) -> int | None:
@@ -614,7 +614,7 @@ class MemoryQueue:
     def delete(self, reason: str) -> None:
         consumers, self._consumers = list(self._consumers), {}
         self._ready, self._ring = ReadyList(), ConsumerRing()
-        self._refused.clear()
+        self._rejected.clear()
         self._waiting.clear()
         if self.log is not None:
             self.log.emptied(self.name)

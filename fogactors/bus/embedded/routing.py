@@ -74,14 +74,14 @@ class Router:
     """One exchange: its bindings, and the queues that a key leads to, each once and in the order of
     binding. `auto_delete` deletes it with its last binding."""
 
-    __slots__ = ("_bindings", "_known", "auto_delete", "is_internal", "onward", "type")
+    __slots__ = ("_bindings", "_known", "auto_delete", "exchange_routes", "is_internal", "type")
 
     def __init__(self, exchange: Exchange, *, auto_delete: bool = False) -> None:
         self.type: Final = exchange.type
         self.auto_delete = auto_delete
         self.is_internal = False
         """Whether only other exchanges may send to it."""
-        self.onward: Router | None = None
+        self.exchange_routes: Router | None = None
         """The bindings to other exchanges."""
         self._bindings: dict[tuple[str, str], None] = {}
         self._known: dict[str, tuple[str, ...]] = {}
@@ -90,9 +90,9 @@ class Router:
         """Return where a binding belongs: here, or among those to exchanges."""
         if not binding.to_exchange:
             return self
-        if self.onward is None:
-            self.onward = type(self)(Exchange("", self.type))
-        return self.onward
+        if self.exchange_routes is None:
+            self.exchange_routes = type(self)(Exchange("", self.type))
+        return self.exchange_routes
 
     def bind(self, key: str, queue: str) -> None:
         """Idempotent, as in AMQP."""
@@ -104,15 +104,15 @@ class Router:
 
     def unbind(self, key: str, queue: str) -> bool:
         """Remove a binding. Return whether there was one."""
-        was_there = self.bound(key, queue)
+        existed = self.bound(key, queue)
         self._bindings.pop((key, queue), None)
         self._known.clear()
-        return was_there
+        return existed
 
     @property
     def is_bound(self) -> bool:
         """Return whether it leads to a queue or to another exchange."""
-        return bool(self._bindings) or (self.onward is not None and self.onward.is_bound)
+        return bool(self._bindings) or (self.exchange_routes is not None and self.exchange_routes.is_bound)
 
     @property
     def bindings(self) -> tuple[tuple[str, str], ...]:
@@ -130,11 +130,11 @@ class Router:
             if len(self._known) >= _CACHED_KEYS:  # keys such as `reply.<id>` never come back
                 self._known.clear()
             known = self._known[key] = tuple(
-                dict.fromkeys(queue for pattern, queue in self._bindings if self._takes(pattern, key))
+                dict.fromkeys(queue for pattern, queue in self._bindings if self._matches(pattern, key))
             )
         return known
 
-    def _takes(self, pattern: str, key: str) -> bool:
+    def _matches(self, pattern: str, key: str) -> bool:
         match self.type:
             case "fanout":
                 return True

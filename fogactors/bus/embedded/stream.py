@@ -50,7 +50,7 @@ class MemoryStream:
 
     def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
         """Append a message. A stream never refuses one."""
-        stored.seq = self._end
+        stored.seq = self._next_offset
         if self._policy.max_age_s is not None:
             now = self._timers.clock()
             stored.expires = now + self._policy.max_age_s
@@ -65,7 +65,7 @@ class MemoryStream:
         """Take a message back that was here when the broker ended."""
         if not self._log:
             self._first = stored.seq
-        stored.seq = self._end
+        stored.seq = self._next_offset
         self._log.append(stored)
 
     def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:
@@ -75,7 +75,7 @@ class MemoryStream:
         if offset == "first":
             subscription.next_offset = self._first
         elif offset is None or offset == "next":
-            subscription.next_offset = self._end
+            subscription.next_offset = self._next_offset
         else:
             subscription.next_offset = offset
         self._consumers[subscription] = None
@@ -97,11 +97,11 @@ class MemoryStream:
     def serve(self) -> None:
         for subscription in list(self._consumers):
             subscription.next_offset = max(subscription.next_offset, self._first)
-            while subscription.has_capacity and subscription.next_offset < self._end:
+            while subscription.has_capacity and subscription.next_offset < self._next_offset:
                 stored = self._log[subscription.next_offset - self._first]
                 subscription.next_offset += 1
                 self.unsettled += 1
-                subscription.hand_over(subscription.assign(stored))
+                subscription.deliver(subscription.assign(stored))
 
     def messages(self) -> list[Message]:
         """Return all messages, the oldest first."""
@@ -123,10 +123,10 @@ class MemoryStream:
 
     @property
     def taken(self) -> int:
-        return self._end
+        return self._next_offset
 
     @property
-    def _end(self) -> int:
+    def _next_offset(self) -> int:
         return self._first + len(self._log)
 
     def _remove_old(self, now: float) -> None:

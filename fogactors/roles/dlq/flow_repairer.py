@@ -14,7 +14,7 @@ from fogactors.roles.base import RoleContext
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 
-AT_ONCE: Final = 8
+CONCURRENCY: Final = 8
 """Flows that are advanced at the same time. The dead letters need some of the store's connections, too."""
 
 
@@ -48,12 +48,14 @@ class FlowRepairer(Actor[None]):
         async with anyio.create_task_group() as group:
             for flow_id in await self._due():
                 group.start_soon(advance, flow_id)
-        self.ctx.send_after(0.0 if len(advanced) == AT_ONCE and any(advanced) else self._timings.flow_repair_s, None)
+        self.ctx.send_after(
+            0.0 if len(advanced) == CONCURRENCY and any(advanced) else self._timings.flow_repair_s, None
+        )
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
             return []  # a publish would wait for the link, which waits for this actor to end
         # The heartbeat reports an unavailable store.
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
-            return await self._store.flows.due(AT_ONCE)
+            return await self._store.flows.due(CONCURRENCY)
         return []

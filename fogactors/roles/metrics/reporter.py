@@ -71,8 +71,8 @@ class Reporter(Actor[Any]):
         self._role = role
         self._executors = executors
         self._queues = queues
-        self._away = False
-        self._has_said_stopped = False
+        self._unavailable = False
+        self._reported_stop = False
         self._process = psutil.Process()
 
     async def on_start(self) -> None:
@@ -89,7 +89,7 @@ class Reporter(Actor[Any]):
             with anyio.move_on_after(LAST_S if self.ctx.stop_requested else interval_s):
                 await self._send(await self._report())
             due = max(due + interval_s, self.ctx.now())
-        if not self._has_said_stopped:  # the stop came while a report was sent
+        if not self._reported_stop:  # the stop came while a report was sent
             with anyio.move_on_after(LAST_S):
                 await self._send(await self._report())
         raise StopRequested
@@ -103,7 +103,7 @@ class Reporter(Actor[Any]):
         memory, now = psutil.virtual_memory(), self.ctx.now()
         process = self._totals.next()
         process.resident_mb = self._process.memory_info().rss >> 20
-        process.stopped = self._has_said_stopped = self.ctx.stop_requested
+        process.stopped = self._reported_stop = self.ctx.stop_requested
         report = NodeMetrics(
             node=self._node,
             role=self._role,
@@ -133,9 +133,9 @@ class Reporter(Actor[Any]):
             error = ""
         except BusError as lost:
             error = str(lost)
-        if bool(error) != self._away:
-            self._away = bool(error)
-            self.ctx.emit(MetricsLost(at=report.at, node=self._node, away=self._away, error=error))
+        if bool(error) != self._unavailable:
+            self._unavailable = bool(error)
+            self.ctx.emit(MetricsLost(at=report.at, node=self._node, away=self._unavailable, error=error))
 
     async def _depths(self) -> dict[str, int]:
         depths: dict[str, int] = {}

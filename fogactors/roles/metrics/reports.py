@@ -18,9 +18,9 @@ REPORTING: Final = ("tier-executor", "dlq-reaper", "node-sentinel")
 ALL_ROLES: Final = "up"
 """The role in the report of a process that runs several."""
 
-MOST: Final = 2000
+MAX_PROCESSES: Final = 2000
 """Processes at a time. Anybody may send reports, and each process is a few hundred series."""
-MOST_BOUNDS: Final = 50
+MAX_BUCKETS: Final = 50
 """Buckets of a histogram. Their bounds come with the report, and each is a series."""
 REPLACED: Final = 8
 """Earlier incarnations of one process id that are remembered while a later one reports."""
@@ -28,7 +28,7 @@ REPLACED: Final = 8
 _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ROLES: Final = frozenset((*REPORTING, ALL_ROLES))
 
-Taken = Literal["taken", "stale", "refused"]
+ReportOutcome = Literal["taken", "stale", "refused"]
 
 
 class MetricsServer(Protocol):
@@ -77,9 +77,9 @@ class Reports:
         self._clock = clock
         self._seen: dict[tuple[str, str, int], ReceivedReport] = {}
         self._replaced: dict[tuple[str, str, int], tuple[str, ...]] = {}
-        self.counts: dict[Taken, int] = dict.fromkeys(get_args(Taken), 0)
+        self.counts: dict[ReportOutcome, int] = dict.fromkeys(get_args(ReportOutcome), 0)
 
-    def take(self, report: NodeMetrics) -> Taken:
+    def take(self, report: NodeMetrics) -> ReportOutcome:
         """Take a report, and return what became of it.
 
         `stale`: a later one is known, as after a redelivery. So is the report of an earlier incarnation, which an
@@ -88,12 +88,12 @@ class Reports:
         """
         now, process = self._clock(), report.process
         if process is None or not self._is_ours(report, process):
-            return self.refuse()
+            return self.reject()
         key = (report.node, report.role, process.id)
         alive = {each: seen for each, seen in self._seen.items() if now - seen.at < self._silent_s}
         known = alive.get(key)
-        if known is None and len(alive) >= MOST:
-            return self.refuse()
+        if known is None and len(alive) >= MAX_PROCESSES:
+            return self.reject()
         if known is not None:
             again = known.process.incarnation == process.incarnation
             before = self._replaced.get(key, ())
@@ -108,7 +108,7 @@ class Reports:
         self.counts["taken"] += 1
         return "taken"
 
-    def refuse(self) -> Taken:
+    def reject(self) -> ReportOutcome:
         """Count a message as refused that is no report, or none that can be used."""
         self.counts["refused"] += 1
         return "refused"
@@ -124,8 +124,8 @@ class Reports:
 
     def _is_ours(self, report: NodeMetrics, process: ProcessTotals) -> bool:
         tiers = [each.tier for each in report.tiers]
-        queue_totals = [(lane.tier, lane.priority) for lane in process.queue_totals]
-        spreads = [spread for lane in process.queue_totals for spread in (lane.wait, lane.run)]
+        queue_totals = [(queue.tier, queue.priority) for queue in process.queue_totals]
+        histograms = [histogram for queue in process.queue_totals for histogram in (queue.wait, queue.run)]
         return (
             _NODE.fullmatch(report.node) is not None
             and report.role in _ROLES
@@ -135,6 +135,6 @@ class Reports:
             and len(set(queue_totals)) == len(queue_totals)
             and sorted(process.bounds_s) == process.bounds_s
             # As written in the label: two bounds that read alike would be one series twice, which spoils the page.
-            and len({f"{bound:g}" for bound in process.bounds_s}) == len(process.bounds_s) <= MOST_BOUNDS
-            and all(len(spread.counts) == len(process.bounds_s) + 1 for spread in spreads)
+            and len({f"{bound:g}" for bound in process.bounds_s}) == len(process.bounds_s) <= MAX_BUCKETS
+            and all(len(histogram.counts) == len(process.bounds_s) + 1 for histogram in histograms)
         )

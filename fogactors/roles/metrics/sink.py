@@ -75,13 +75,13 @@ class MetricsSink(ConsumerActor):
         try:
             report = decode(message.body, NodeMetrics, message.content_type)
             if self._reports.take(report) == "refused":
-                self._refused(message, "its role, a tier, a queue or a histogram is not known here")
+                self._rejected(message, "its role, a tier, a queue or a histogram is not known here")
         except Exception as error:  # these bytes are no report, or it cannot be compared with the one before
-            self._reports.refuse()
-            self._refused(message, str(error))
+            self._reports.reject()
+            self._rejected(message, str(error))
         await message.ack()
 
-    def _refused(self, delivery: Delivery, error: str) -> None:
+    def _rejected(self, delivery: Delivery, error: str) -> None:
         total = self._reports.counts["refused"]
         if total & (total - 1) == 0:
             self.ctx.emit(ReportRejected(at=datetime.now(UTC), key=delivery.routing_key, error=error, total=total))

@@ -91,22 +91,22 @@ class Totals:
         """Count an event; one that says nothing about totals changes nothing."""
         match event:
             case TaskStarted():
-                lane = self._lane(event)
-                lane.started += 1
-                _add(lane.wait, event.wait_s)
+                queue = self._totals_for(event)
+                queue.started += 1
+                _add(queue.wait, event.wait_s)
             case TaskFinished():
-                lane = self._lane(event)
-                lane.ended[event.state] = lane.ended.get(event.state, 0) + 1
-                _add(lane.run, event.run_s)
+                queue = self._totals_for(event)
+                queue.finished[event.state] = queue.finished.get(event.state, 0) + 1
+                _add(queue.run, event.run_s)
             case TaskRejected():
-                lane = self._lane(event)
-                lane.ended["failed"] = lane.ended.get("failed", 0) + 1
+                queue = self._totals_for(event)
+                queue.finished["failed"] = queue.finished.get("failed", 0) + 1
             case TaskRetried():
-                self._lane(event).retried += 1
+                self._totals_for(event).retried += 1
             case TaskRequeued():
-                self._lane(event).requeued += 1
+                self._totals_for(event).requeued += 1
             case WorkerCrashed():
-                self._lane(event).crashed += 1
+                self._totals_for(event).crashed += 1
             case DeadLetterStored():  # only the reaper sees all: subscribers and task queues send no reports
                 self.dead_letters[event.reason] += 1
             case DuplicateResult():
@@ -122,8 +122,8 @@ class Totals:
             case RunsSkipped():
                 self.runs_skipped += event.dropped
             case ClusterChanged():
-                fact = (event.what, event.about, event.detail)
-                (self._cluster.add if event.on else self._cluster.discard)(fact)
+                condition = (event.what, event.about, event.detail)
+                (self._cluster.add if event.on else self._cluster.discard)(condition)
             case BrokerExited():
                 self._broker_exits += 1
             case ActorStarted(incarnation=number) if number > 1:
@@ -139,7 +139,7 @@ class Totals:
             case _:
                 pass
 
-    def _lane(self, event: TaskEvent) -> QueueTotals:
+    def _totals_for(self, event: TaskEvent) -> QueueTotals:
         key = event.queue_tier, event.priority
         if key not in self.queue_totals:
             self.queue_totals[key] = _no_tasks(*key)
@@ -147,14 +147,14 @@ class Totals:
 
 
 def _no_tasks(tier: str, priority: Priority) -> QueueTotals:
-    return QueueTotals(tier=tier, priority=priority, ended={}, wait=_spread(), run=_spread())
+    return QueueTotals(tier=tier, priority=priority, finished={}, wait=_histogram(), run=_histogram())
 
 
-def _spread() -> Histogram:
+def _histogram() -> Histogram:
     return Histogram(counts=[0] * (len(BOUNDS_S) + 1))
 
 
-def _add(spread: Histogram, seconds: float) -> None:
+def _add(histogram: Histogram, seconds: float) -> None:
     inside = seconds if seconds > 0 else 0.0  # clocks of two machines differ, so a wait may be below 0
-    spread.counts[bisect_left(BOUNDS_S, inside)] += 1
-    spread.sum_s += inside
+    histogram.counts[bisect_left(BOUNDS_S, inside)] += 1
+    histogram.sum_s += inside

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from fogactors.cluster import plan
 from fogactors.cluster.ctl import CtlFailed, Status
-from fogactors.cluster.look import look_at, reach
+from fogactors.cluster.look import inspect_peers, probe_peers
 from fogactors.cluster.recover import recover
-from fogactors.cluster.server import place_cookie, place_names
+from fogactors.cluster.server import install_cookie, write_inetrc
 from fogactors.core import StopRequested
 from fogactors.errors import FogError, StoreError
 from fogactors.roles.sentinel.incarnation import Incarnations
@@ -30,24 +30,24 @@ from fogactors.roles.sentinel.state import (
 from fogactors.store.types import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
-PACE_S: Final = 1.0
+POLL_S: Final = 1.0
 """Seconds between two looks that ask only port mappers and Redis."""
-BOOT_PACE_S: Final = 2.0
+BOOT_POLL_S: Final = 2.0
 """Seconds between two status calls while the broker boots: each call takes processor time from it."""
-RESTS: Final = 2.0
+PAUSE_FACTOR: Final = 2.0
 """A pause is at least this many times as long as the status call before it: on a busy machine a call takes seconds of
 processor time that the brokers need."""
-LONGEST_REST_S: Final = 10.0
-DOUBTS: Final = 3
+MAX_PAUSE_S: Final = 10.0
+MAX_DISAGREEMENTS: Final = 3
 """Looks in a row at which a peer may disagree about the members."""
-SILENT: Final = 3
+MAX_UNRESPONSIVE: Final = 3
 """Status calls in a row without an answer, after which a settled node is asked for something that it knows itself."""
-SAID_S: Final = 60.0
+ANNOUNCEMENT_TTL_S: Final = 60.0
 """Seconds for which others believe that a node is blank, or joins another. It says so again at each look at its peers,
 which takes most of a minute on a busy machine."""
 RECOVER_S: Final = 600.0
 """Seconds for which others wait for a recovery whose sentinel has crashed."""
-AGAIN_S: Final = 5.0
+RETRY_S: Final = 5.0
 """Seconds before a server that ended by itself is started again: a lasting fault must not keep a core busy."""
 
 
@@ -60,7 +60,7 @@ def blank_lease(node: str) -> str:
     return f"fog:cluster:blank:{node}"
 
 
-class Former(SentinelActor):
+class ClusterBuilder(SentinelActor):
     """Carries out the plan. All that must survive its crash is stored with the node, its data or its peers."""
 
     def __init__(self, state: SentinelState) -> None:
@@ -71,29 +71,29 @@ class Former(SentinelActor):
         self._waiting: tuple[str, float] = ("", 0.0)
         self._peers: tuple[plan.Peer, ...] = ()
         self._peers_asked_at = float("-inf")
-        self._ended_at = float("-inf")
+        self._exited_at = float("-inf")
         self._own_status: Status | None = None
         self._status_s = 0.0
-        self._doubts = 0
+        self._disagreements = 0
         self._silent = 0
 
     async def run(self) -> None:
-        place_cookie(self._state.config)
-        place_names(self._state.config)
+        install_cookie(self._state.config)
+        write_inetrc(self._state.config)
         while not self.ctx.stop_requested:
-            await self._rest(await self._turn())
+            await self._sleep(await self._tick())
         raise StopRequested
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         """Look once and carry out what follows from it. Return the seconds until the next look."""
         action = plan.plan(await self._view(fresh=False))
         if isinstance(action, plan.Bootstrap | plan.ForgetThenJoin | plan.WipeThenJoin | plan.Join | plan.Recover):
             # These cannot be undone, and time has passed since the look: check their conditions on a fresh one.
             action = plan.plan(await self._view(fresh=True))
         self._emit_action(action)
-        return await self._do(action)
+        return await self._execute(action)
 
-    async def _do(self, action: plan.Action) -> float:
+    async def _execute(self, action: plan.Action) -> float:
         state, data = self._state, self._state.data
         match action:
             case plan.Bootstrap():
@@ -104,30 +104,30 @@ class Former(SentinelActor):
                 data.clear_joining()
                 data.unmark("growing")
                 data.unmark("joining")  # comes last: without this mark the files above would be kept
-                data.begin(number)
+                data.set_incarnation(number)
                 await self._announce(None)
                 await self._start()
-                return PACE_S
+                return POLL_S
             case plan.Start():
-                waited_s = time.monotonic() - self._ended_at
-                if state.server.starts and not state.came_up and waited_s < AGAIN_S:
-                    return AGAIN_S - waited_s
+                waited_s = time.monotonic() - self._exited_at
+                if state.server.starts and not state.has_started and waited_s < RETRY_S:
+                    return RETRY_S - waited_s
                 await self._announce(None)
                 # After an interrupted join the node may not be a member yet; then it joins the same node now.
                 await self._start(join=next(iter(data.named("joining")), None))
-                return PACE_S
+                return POLL_S
             case plan.Join(peer):
                 data.mark("joining", peer)
                 data.mark("growing")
                 number = self._incarnations.next(self._latest)
                 data.clear_joining()
-                data.begin(number)
+                data.set_incarnation(number)
                 await self._announce(peer)  # another blank node need not wait until this one is a member
                 await self._start(join=peer)
-                return PACE_S
+                return POLL_S
             case plan.Recover():
                 await self._recover()
-                return PACE_S
+                return POLL_S
             case plan.ForgetThenJoin(peer):
                 await state.ctl.forget(state.node, via=peer)
                 self._peers_asked_at = float("-inf")
@@ -135,33 +135,33 @@ class Former(SentinelActor):
             case plan.WipeThenJoin():
                 state.unsettle("its data is put aside: it was forgotten")
                 await state.server.kill()
-                data.put_aside()
-                state.came_up = False
+                data.archive()
+                state.has_started = False
                 self._peers_asked_at = float("-inf")
                 return 0.0
-            case plan.Wait(why, on):
-                return self._wait(why, on)
-            case plan.Refuse(why):
-                state.unsettle(why)
-                state.came_up = state.came_up or self._own_status is not None
+            case plan.Wait(reason, on):
+                return self._wait(reason, on)
+            case plan.Block(reason):
+                state.unsettle(reason)
+                state.has_started = state.has_started or self._own_status is not None
                 return state.timings.peer_poll_s
             case plan.Ready(missing):
                 if self._silent or not await self._settle(missing):
-                    return self._pace(state.timings.cluster_poll_s)
+                    return self._poll_interval(state.timings.cluster_poll_s)
                 # A missing node that boots is about to run: look again soon, so that the cluster knows of it.
-                boots = missing and "up" in (await reach(missing, state.config.epmd_port)).values()
-                return self._pace(state.timings.cluster_poll_s) if boots else state.config.watch_s
+                boots = missing and "up" in (await probe_peers(missing, state.config.epmd_port)).values()
+                return self._poll_interval(state.timings.cluster_poll_s) if boots else state.config.watch_s
 
-    def _pace(self, rest_s: float) -> float:
-        return max(rest_s, min(RESTS * self._status_s, LONGEST_REST_S))
+    def _poll_interval(self, rest_s: float) -> float:
+        return max(rest_s, min(PAUSE_FACTOR * self._status_s, MAX_PAUSE_S))
 
-    async def _rest(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         """Wait until the next look is due, somebody asks for one, the server ends, or a stop is requested."""
-        server, look_again = self._state.server, self._state.look_again
+        server, poll_requested = self._state.server, self._state.poll_requested
         if server.running:
-            await first_of(self.ctx.wait_stop, look_again.wait, server.wait, timeout_s=seconds)
+            await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, timeout_s=seconds)
         elif not self._state.settled:  # else the server ended during this turn, and the next is due at once
-            await first_of(self.ctx.wait_stop, look_again.wait, timeout_s=seconds)
+            await first_of(self.ctx.wait_stop, poll_requested.wait, timeout_s=seconds)
 
     # -- looking
 
@@ -178,19 +178,19 @@ class Former(SentinelActor):
         store = await self._store(peers, data, server)
         if store is not None:
             peers = tuple([await self._with_announcement(peer) for peer in peers])
-        begins = frozenset((state.node,)) if state.fresh else frozenset[str]()  # no other node can be a member yet
+        bootstraps = frozenset((state.node,)) if state.fresh else frozenset[str]()  # no other node can be a member yet
         return plan.View(
             node=state.node,
             nodes=state.config.nodes,
             data=data,
             server=server,
             failed=failed,
-            members=own.members if own else begins,
+            members=own.members if own else bootstraps,
             running=own.running if own else frozenset(),
             peers=peers,
             store=store,
             incarnation=state.data.incarnation(),
-            given_up=frozenset(state.data.named("recover")) if state.data.marked("recover") else None,
+            abandoned=frozenset(state.data.named("recover")) if state.data.marked("recover") else None,
         )
 
     async def _own(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
@@ -199,18 +199,18 @@ class Former(SentinelActor):
         if not server.running:
             if state.settled:
                 state.unsettle("its server ended")
-            if server.starts and self._ended_at < server.started_at:
-                self._ended_at = time.monotonic()
-            return "stopped", None, server.starts > 0 and not state.came_up
+            if server.starts and self._exited_at < server.started_at:
+                self._exited_at = time.monotonic()
+            return "stopped", None, server.starts > 0 and not state.has_started
         asked_at = time.monotonic()
         try:
             own = await state.ctl.status()
         except CtlFailed as error:
             self._silent = self._silent + 1 if error.kind == "timeout" else 0
-            if state.settled and self._silent and (self._silent < SILENT or await state.ctl.answers()):
+            if state.settled and self._silent and (self._silent < MAX_UNRESPONSIVE or await state.ctl.is_responsive()):
                 return "up", state.status, False  # it is slow, or waits for a peer that does not answer; it is not down
             state.unsettle(f"its server does not say that it is up: {error}")
-            if state.came_up:
+            if state.has_started:
                 return "starting", None, False  # whatever keeps it from answering, we must not end it
             booting_s = time.monotonic() - server.started_at
             if booting_s > state.config.boot_s:
@@ -248,14 +248,14 @@ class Former(SentinelActor):
         starts = server == "stopped" and data == "kept" and not failed
         if whole or ((boots or starts) and not self._state.data.marked("recover")):
             self._peers = ()  # no decision depends on them
-        elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_look_costly():
-            self._peers = await look_at(self._state.ctl, config.peers, config.epmd_port)
+        elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
+            self._peers = await inspect_peers(self._state.ctl, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
 
-    def _is_look_costly(self) -> bool:
+    def _is_poll_expensive(self) -> bool:
         """Return whether the last look at the peers ran a tool: it does for each whose Erlang machine runs."""
-        return any(peer.reach in ("up", "refused") for peer in self._peers)
+        return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
         """Return what Redis knows, or None if it is unavailable. A blank node applies for the lease to begin."""
@@ -266,7 +266,7 @@ class Former(SentinelActor):
             return plan.StoreView(incarnation=await self._incarnations.latest(config.peers, config.epmd_port))
         try:
             with anyio.fail_after(STORE_S):
-                if not any(peer.reach == "up" for peer in peers):
+                if not any(peer.reachability == "up" for peer in peers):
                     state.master = await store.acquire(CLUSTER_MASTER, state.node, config.lease_s)
                 elif state.master is not None:  # there is a cluster, and one of its members is the master
                     await store.release(state.master)
@@ -284,18 +284,21 @@ class Former(SentinelActor):
         """Tell the other nodes that ours is blank (`who`: our node), joins another (that node), or has data (None)."""
         store, key = self._state.store, blank_lease(self._state.node)
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
-            said = await store.holder(key)
-            if said not in (None, who) and (lease := await store.acquire(key, said, SAID_S)) is not None:
+            announced = await store.holder(key)
+            if (
+                announced not in (None, who)
+                and (lease := await store.acquire(key, announced, ANNOUNCEMENT_TTL_S)) is not None
+            ):
                 await store.release(lease)
             if who is not None:
-                await store.acquire(key, who, SAID_S)
+                await store.acquire(key, who, ANNOUNCEMENT_TTL_S)
 
     async def _with_announcement(self, peer: plan.Peer) -> plan.Peer:
         """Return the peer with what its sentinel has announced."""
-        if peer.reach != "up":
+        if peer.reachability != "up":
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
-                said = await self._state.store.holder(blank_lease(peer.name))
-                return replace(peer, blank=True) if said == peer.name else replace(peer, joins=said)
+                announced = await self._state.store.holder(blank_lease(peer.name))
+                return replace(peer, blank=True) if announced == peer.name else replace(peer, joins=announced)
         return peer
 
     # -- acting
@@ -303,10 +306,10 @@ class Former(SentinelActor):
     async def _start(self, *, join: str | None = None) -> None:
         state, server = self._state, self._state.server
         state.unsettle("its server boots")
-        state.came_up = False
+        state.has_started = False
         await server.start(join=join)
         self.ctx.emit(BrokerStarted(at=state.now(), broker=state.node, pid=server.pid or 0, start=server.starts))
-        state.tell_changed()
+        state.notify_changed()
 
     async def _recover(self) -> None:
         """Make the node a cluster of its own. The lease keeps others from joining meanwhile; without Redis blank nodes
@@ -318,7 +321,7 @@ class Former(SentinelActor):
             lease = await state.store.acquire(CLUSTER_RECOVERING, state.node, RECOVER_S)
         await recover(state.ctl, state.server, khepri=state.data.has_khepri())
         state.data.unmark("recover")
-        state.came_up = False
+        state.has_started = False
         if lease is not None:
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 await state.store.release(lease)
@@ -336,11 +339,11 @@ class Former(SentinelActor):
             await self._announce(None)  # it has data now, and nobody must go on taking it for blank
             members = tuple(sorted(own.members))
             self.ctx.emit(ClusterSettled(at=state.now(), broker=state.node, members=members, missing=missing))
-            state.tell_changed()
+            state.notify_changed()
         number = state.data.incarnation()
-        if later := await self._incarnations.keep_in_redis():
+        if later := await self._incarnations.save_to_redis():
             self.ctx.emit(StaleData(at=state.now(), broker=state.node, own=number, known=later))
-        await self._incarnations.keep_in_cluster()  # before a queue comes to rely on this node
+        await self._incarnations.save_to_cluster()  # before a queue comes to rely on this node
         if state.data.marked("growing"):  # after a failure it is repeated at the next look
             [vhost] = state.definitions(False)["vhosts"]
             await state.ctl.grow(vhost["name"])
@@ -360,32 +363,32 @@ class Former(SentinelActor):
             except CtlFailed:
                 theirs = None  # it has just stopped, and our own node is about to notice
             if theirs is None or state.node not in theirs.running or theirs.members != own.members:
-                self._doubts += 1
-                if self._doubts > DOUBTS:
+                self._disagreements += 1
+                if self._disagreements > MAX_DISAGREEMENTS:
                     raise NotFormed(f"{state.node} says that it runs in the cluster of {peer}, which does not say so")
                 return False
-        self._doubts = 0
+        self._disagreements = 0
         return True
 
-    def _wait(self, why: str, on: plan.On) -> float:
+    def _wait(self, reason: str, on: plan.On) -> float:
         """Return the seconds to rest. Raises `NotFormed` after the longest wait, so that the reason is reported."""
         state = self._state
         if self._own_status is not None:  # the node runs, but its cluster has no majority
             known = state.is_known(self._own_status)
-            state.settle(self._own_status, why)
+            state.settle(self._own_status, reason)
             if not known:
-                state.tell_changed()
+                state.notify_changed()
             return state.timings.peer_poll_s
         if state.server.running:
-            return self._pace(BOOT_PACE_S)  # `_own` limits the time for which it boots
-        state.unsettle(why)
+            return self._poll_interval(BOOT_POLL_S)  # `_own` limits the time for which it boots
+        state.unsettle(reason)
         now = time.monotonic()
         if self._waiting[0] != on:
             self._waiting = (on, now)
         limit_s = state.timings.cluster_wait_s
         if now - self._waiting[1] > limit_s:
-            raise NotFormed(f"{state.node} waited {limit_s:g} s: {why}")
-        return state.timings.peer_poll_s if self._is_look_costly() else PACE_S
+            raise NotFormed(f"{state.node} waited {limit_s:g} s: {reason}")
+        return state.timings.peer_poll_s if self._is_poll_expensive() else POLL_S
 
     def _emit_action(self, action: plan.Action) -> None:
         """Report an action once, however often it is planned in a row."""
@@ -393,8 +396,8 @@ class Former(SentinelActor):
         if is_known or isinstance(action, plan.Ready):
             return
         at, node = self._state.now(), self._state.node
-        if isinstance(action, plan.Refuse):
-            self.ctx.emit(ClusterBlocked(at=at, broker=node, why=action.why))
+        if isinstance(action, plan.Block):
+            self.ctx.emit(ClusterBlocked(at=at, broker=node, reason=action.reason))
             return
         name, peer = type(action).__name__, getattr(action, "peer", "")
-        self.ctx.emit(ClusterPlanned(at=at, broker=node, action=name, why=action.why, peer=peer))
+        self.ctx.emit(ClusterPlanned(at=at, broker=node, action=name, reason=action.reason, peer=peer))

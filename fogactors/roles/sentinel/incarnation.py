@@ -18,11 +18,11 @@ from typing import Final
 import anyio
 
 from fogactors.cluster.ctl import CtlFailed
-from fogactors.cluster.look import reach
+from fogactors.cluster.look import probe_peers
 from fogactors.errors import StoreError, StoreRejected
 from fogactors.roles.sentinel.state import SentinelState
 
-ASK_S: Final = 2.0
+QUERY_TIMEOUT_S: Final = 2.0
 """Seconds for which a start with data, or the next look at the cluster, may wait for Redis."""
 
 
@@ -53,13 +53,16 @@ class Incarnations:
         The peers' port mappers (at `port`) are asked first, so nodes that are down cost no time.
         """
         in_cluster = in_redis = 0
-        reached = await reach(peers, port)
+        reached = await probe_peers(peers, port)
         for peer in (name for name, how in reached.items() if how == "up"):
             with suppress(CtlFailed):  # this one boots as well
                 number = (await self._state.ctl.parameters(peer)).get(self._parameter, "")
                 in_cluster = int(number) if number.isdecimal() else 0
                 break
-        with suppress(StoreError, TimeoutError), anyio.fail_after(ASK_S):  # the brokers must start without Redis
+        with (
+            suppress(StoreError, TimeoutError),
+            anyio.fail_after(QUERY_TIMEOUT_S),
+        ):  # the brokers must start without Redis
             in_redis = await self.in_redis()
         return max(in_cluster, in_redis)
 
@@ -67,27 +70,27 @@ class Incarnations:
         """Return a number larger than all before, even if the clock was set back."""
         return max(round(self._state.now().timestamp() * 1000), latest + 1, self._state.data.incarnation() + 1)
 
-    async def keep_in_cluster(self) -> None:
+    async def save_to_cluster(self) -> None:
         """Store our data's number in the cluster, once for each number. Raises `CtlFailed`."""
         own = self._state.data.incarnation()
         if own != self._in_cluster:
             await self._state.ctl.set_parameter(self._parameter, str(own))
             self._in_cluster = own
 
-    async def keep_in_redis(self) -> int:
+    async def save_to_redis(self) -> int:
         """Make our data the latest in Redis, now that the node has settled with it.
 
         While Redis is unavailable it does nothing; it is called again at each look. Returns the number of later data
         of which nobody knew when the node started, or 0. Raises `DataError`.
         """
         data = self._state.data
-        with suppress(StoreError, TimeoutError), anyio.fail_after(ASK_S):
+        with suppress(StoreError, TimeoutError), anyio.fail_after(QUERY_TIMEOUT_S):
             known, own = await self._known(), data.incarnation()
             latest = max(known, default=0)
             later = latest if latest > own else 0
             if later or own == 0:
                 own = self.next(latest)
-                data.begin(own)
+                data.set_incarnation(own)
             if own not in known:
                 await self._state.store.join(self._key, str(own))
             for older in known - {own}:

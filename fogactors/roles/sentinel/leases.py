@@ -16,7 +16,7 @@ from fogactors.roles.sentinel.state import SentinelActor, SentinelState, StoreAw
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
 STORE_S: Final = 5.0
-AGAIN_S: Final = 1.0
+RETRY_S: Final = 1.0
 """Seconds until the next turn while Redis is unavailable: after its recovery the cluster soon has a master again."""
 
 
@@ -26,7 +26,7 @@ class LeaseKeeper(SentinelActor):
     def __init__(self, state: SentinelState, beats_s: float) -> None:
         super().__init__(state)
         self._beats_s = beats_s
-        self._away = False
+        self._unavailable = False
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         state = self._state
@@ -38,7 +38,7 @@ class LeaseKeeper(SentinelActor):
                     return
                 state.master = None
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         state, error = self._state, ""
         try:
             with anyio.fail_after(STORE_S):
@@ -47,11 +47,11 @@ class LeaseKeeper(SentinelActor):
             self._drop()
         except (StoreError, TimeoutError) as away:
             error = str(away) or "no answer in time"
-        if bool(error) != self._away:
-            self._away = bool(error)
-            self.ctx.emit(StoreAway(at=state.now(), broker=state.node, away=self._away, error=error))
+        if bool(error) != self._unavailable:
+            self._unavailable = bool(error)
+            self.ctx.emit(StoreAway(at=state.now(), broker=state.node, away=self._unavailable, error=error))
         rest_s = state.config.lease_s / 3
-        return min(rest_s, AGAIN_S) if self._away else rest_s
+        return min(rest_s, RETRY_S) if self._unavailable else rest_s
 
     async def _renew(self) -> None:
         state = self._state
@@ -67,14 +67,14 @@ class LeaseKeeper(SentinelActor):
             return
         state.master = lease
         if held is None or held.token != lease.token:
-            state.tell_changed()
+            state.notify_changed()
         await state.store.expire_members(lease, self._beats_s)
 
     async def _renew_without_majority(self) -> None:
         state = self._state
         if state.master is None or not state.server.running:
             return
-        if not state.came_up:
+        if not state.has_started:
             await state.store.renew(state.master)  # our node begins the cluster, and no other may do so meanwhile
         # Our node is cut off, or its broker pauses: the lease runs out, and a node with a majority takes it. It is not
         # released at once, because a cluster that adds a member looks the same for a moment.
@@ -84,4 +84,4 @@ class LeaseKeeper(SentinelActor):
     def _drop(self) -> None:
         if self._state.master is not None:
             self._state.master = None
-            self._state.tell_changed()
+            self._state.notify_changed()

@@ -32,9 +32,9 @@ class ClusterSetup(SentinelActor):
         self._queues_done = False
         self._since = 0.0
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         state = self._state
-        if not state.is_whole:
+        if not state.is_complete:
             self._whole_done = False
         if not state.settled or state.master is None:
             self._users_done = self._queues_done = False
@@ -45,9 +45,9 @@ class ClusterSetup(SentinelActor):
             await self._remove_users()
             self._users_done = True
             state.fresh = False
-            state.tell_changed()
+            state.notify_changed()
             self._emit_done("users, permissions and policies")
-        if state.is_whole and not self._whole_done:
+        if state.is_complete and not self._whole_done:
             await self._import(queues=True)
             await state.ctl.enable_feature_flags()
             await state.ctl.rebalance()

@@ -34,14 +34,14 @@ class ClusterPlanned(_NodeEvent, frozen=True, kw_only=True):
     """The next action and its reason. `action` is the name of a class in `fogactors.cluster.plan`."""
 
     action: str
-    why: str
+    reason: str
     peer: str = ""
 
 
 class ClusterBlocked(_NodeEvent, frozen=True, kw_only=True):
     """The node cannot go on until a person changes something."""
 
-    why: str
+    reason: str
 
     level = "error"
 
@@ -121,13 +121,13 @@ class SentinelState:
     Attributes:
         definitions: Returns what RabbitMQ is to import, without queues or with them.
         settled: The node runs in its cluster.
-        came_up: The node has settled since the last start of its server.
+        has_started: The node has settled since the last start of its server.
         fresh: The node has just begun a cluster, in which there are no users yet.
         status: What our own node reported last.
-        why: What the node waits for, for probes.
+        reason: What the node waits for, for probes.
         unsent: Changes that are still to be published. Above a thousand the oldest are dropped.
         changed: Set when `settled`, `status`, `fresh` or `master` may have changed.
-        look_again: Set to ask for a look at the cluster before the next is due.
+        poll_requested: Set to ask for a look at the cluster before the next is due.
     """
 
     config: ClusterConfig
@@ -139,22 +139,22 @@ class SentinelState:
     definitions: Callable[[bool], Mapping[str, Any]]
     now: Callable[[], datetime]
     settled: bool = False
-    came_up: bool = False
+    has_started: bool = False
     fresh: bool = False
     status: Status | None = None
-    why: str | None = "it has not looked yet"
+    reason: str | None = "it has not looked yet"
     master: Lease | None = None
     stop_lease: Lease | None = None
     unsent: deque[ClusterChange] = field(default_factory=lambda: deque[ClusterChange](maxlen=1000))
     changed: anyio.Event = field(default_factory=anyio.Event)
-    look_again: anyio.Event = field(default_factory=anyio.Event)
+    poll_requested: anyio.Event = field(default_factory=anyio.Event)
 
     @property
     def node(self) -> str:
         return self.config.node
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Return whether every configured node runs in our cluster."""
         return self.settled and self.status is not None and set(self.config.nodes) <= self.status.running
 
@@ -164,27 +164,27 @@ class SentinelState:
         status = self.status if self.settled else None
         return status is not None and len(status.running) >= majority(len(status.members))
 
-    def tell_changed(self) -> None:
+    def notify_changed(self) -> None:
         self.changed.set()
         self.changed = anyio.Event()
 
-    def ask_look(self) -> None:
-        self.look_again.set()
-        self.look_again = anyio.Event()
+    def request_poll(self) -> None:
+        self.poll_requested.set()
+        self.poll_requested = anyio.Event()
 
     def is_known(self, status: Status) -> bool:
         return self.settled and self.status == status
 
-    def settle(self, status: Status, why: str | None = None) -> None:
-        """Record that the node runs in its cluster. If the status was not known, call `tell_changed` afterwards."""
-        self.settled, self.came_up, self.status, self.why = True, True, status, why
+    def settle(self, status: Status, reason: str | None = None) -> None:
+        """Record that the node runs in its cluster. If the status was not known, call `notify_changed` afterwards."""
+        self.settled, self.has_started, self.status, self.reason = True, True, status, reason
 
-    def unsettle(self, why: str) -> None:
-        self.why = why
+    def unsettle(self, reason: str) -> None:
+        self.reason = reason
         if self.settled:
             self.settled = False
             self.status = None
-            self.tell_changed()
+            self.notify_changed()
 
 
 async def first_of(*waits: Callable[[], Awaitable[object]], timeout_s: float = float("inf")) -> None:
@@ -213,10 +213,10 @@ class SentinelActor(Actor[Any]):
     async def run(self) -> None:
         while not self.ctx.stop_requested:
             changed = self._state.changed  # taken before the turn, so that a change during it is not missed
-            rest_s = await self._turn()
+            rest_s = await self._tick()
             await first_of(self.ctx.wait_stop, changed.wait, timeout_s=rest_s)
         raise StopRequested
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         """Do what is due. Return the seconds after which the next turn is due, if nothing changes before."""
         raise NotImplementedError

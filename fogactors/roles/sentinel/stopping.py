@@ -16,7 +16,7 @@ from fogactors.roles.sentinel.state import BrokerExited, SentinelActor, Shutdown
 from fogactors.store import CLUSTER_STOPPING
 
 STORE_S: Final = 5.0
-TURN_S: Final = 1.0
+POLL_S: Final = 1.0
 """Seconds between two tries to get the stop lease, or the queues' answer."""
 
 
@@ -33,7 +33,7 @@ class ServerKeeper(SentinelActor):
             await first_of(self.ctx.wait_stop, server.wait if running else state.changed.wait)
             if running and not server.running and not self.ctx.stop_requested:
                 self.ctx.emit(BrokerExited(at=state.now(), broker=state.node, code=server.returncode))
-                state.ask_look()
+                state.request_poll()
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
@@ -63,8 +63,8 @@ class Stopper(SentinelActor):
         if exit.kind != "stopped" or not state.server.running:
             return
         deadline = anyio.current_time() + config.stop_wait_s
-        self._emit("turn", await self._take_turn(deadline))
-        if not state.came_up:  # one that has been up since its start may hold queues, whatever it reports now
+        self._emit("turn", await self._acquire_stop_lease(deadline))
+        if not state.has_started:  # one that has been up since its start may hold queues, whatever it reports now
             return
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew)
@@ -72,12 +72,12 @@ class Stopper(SentinelActor):
             await self._step("drain", anyio.current_time() + STOP_DRAIN_S, state.ctl.drain)
             tasks.cancel_scope.cancel()
 
-    async def _take_turn(self, deadline: float) -> str:
+    async def _acquire_stop_lease(self, deadline: float) -> str:
         """Acquire the stop lease, so that nodes which are told to stop at once stop one after the other."""
         state, wait_s = self._state, self._state.config.stop_wait_s
         holder: str | None = None
-        answered_at = anyio.current_time()
-        away_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # the other half is for the quorum check
+        replied_at = anyio.current_time()
+        outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # the other half is for the quorum check
         while anyio.current_time() < deadline:
             try:
                 with anyio.fail_after(STORE_S):
@@ -85,11 +85,11 @@ class Stopper(SentinelActor):
                     if state.stop_lease is not None:
                         return "ours"
                     holder = await state.store.holder(CLUSTER_STOPPING)
-                answered_at = anyio.current_time()
+                replied_at = anyio.current_time()
             except (StoreError, TimeoutError) as error:
-                if anyio.current_time() - answered_at >= away_s:
-                    return f"Redis could not be asked for {away_s:g} s, so it goes without: {error}"
-            await anyio.sleep(TURN_S)
+                if anyio.current_time() - replied_at >= outage_s:
+                    return f"Redis could not be asked for {outage_s:g} s, so it goes without: {error}"
+            await anyio.sleep(POLL_S)
         return f"not within {wait_s:g} s, {holder} has it; it goes all the same"
 
     @property
@@ -111,9 +111,9 @@ class Stopper(SentinelActor):
             try:
                 return await self._state.ctl.await_quorum_plus_one(deadline - anyio.current_time())
             except CtlFailed as error:
-                if error.kind != "failed" or anyio.current_time() + TURN_S >= deadline:
+                if error.kind != "failed" or anyio.current_time() + POLL_S >= deadline:
                     raise
-            await anyio.sleep(TURN_S)
+            await anyio.sleep(POLL_S)
 
     async def _step(self, name: str, deadline: float, do: Callable[[float], Awaitable[None]]) -> None:
         left_s, outcome = deadline - anyio.current_time(), "done"

@@ -21,7 +21,7 @@ from fogactors.core import ChildSpec, StartChild, Stop, SupervisorSpec
 from fogactors.errors import ConfigError, SpecError
 from fogactors.roles import heartbeat
 from fogactors.roles.base import RoleContext, controlled
-from fogactors.roles.sentinel.former import Former
+from fogactors.roles.sentinel.former import ClusterBuilder
 from fogactors.roles.sentinel.leases import LeaseKeeper
 from fogactors.roles.sentinel.setup import ClusterSetup
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState
@@ -38,7 +38,7 @@ class BusBranchStarter(SentinelActor):
         super().__init__(state)
         self.branch = branch
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         if not self._state.settled or self._state.fresh:
             return float("inf")
         parent = self.ctx.system.ref(self.ctx.path.rpartition("/")[0])
@@ -73,9 +73,9 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
     """Return the sentinel's tree. The server's keeper is the first child and stops last, the stopper stops first."""
     state = state or state_of(context)
     config, bus = state.config, context.make_bus(ROLE)
-    context.health.ready("broker", lambda: state.why)
+    context.health.ready("broker", lambda: state.reason)
     bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=lambda: Announcer(state, bus)))
-    beats = replace(context, broker_node=lambda: state.node if state.came_up and state.server.running else "")
+    beats = replace(context, broker_node=lambda: state.node if state.has_started and state.server.running else "")
     prepare_s = config.stop_wait_s + STOP_DRAIN_S
     return SupervisorSpec(
         id=ROLE,
@@ -84,7 +84,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
         backoff=context.backoff,
         children=(
             ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_s + 15.0),
-            ChildSpec(id="former", factory=lambda: Former(state)),
+            ChildSpec(id="former", factory=lambda: ClusterBuilder(state)),
             ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
             ChildSpec(id="leases", factory=lambda: LeaseKeeper(state, context.heartbeat.ttl_s)),
             ChildSpec(id="watcher", factory=lambda: Watcher(state)),

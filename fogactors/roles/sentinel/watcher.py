@@ -16,8 +16,8 @@ import msgspec
 
 from fogactors.bus.base import Bus, Message
 from fogactors.cluster.ctl import CtlFailed, Status
-from fogactors.cluster.look import reach
-from fogactors.cluster.plan import Reach, majority
+from fogactors.cluster.look import probe_peers
+from fogactors.cluster.plan import Reachability, majority
 from fogactors.errors import BusError, QueueFull, StoreError
 from fogactors.messages import ClusterChange, ClusterCondition
 from fogactors.roles.sentinel.state import ClusterChanged, SentinelActor, SentinelState
@@ -27,11 +27,11 @@ from fogactors.wire.topology import CLUSTER
 CHANGE_TYPE: Final = "cluster.changed"
 """The AMQP type on `cluster.fanout`."""
 EVENTS_CHANNEL: Final = "fog:cluster:events"
-REACH_EVERY_S: Final = 2.0
+PROBE_INTERVAL_S: Final = 2.0
 NOTIFY_S: Final = 2.0
 
 
-class Fact(NamedTuple):
+class Condition(NamedTuple):
     """A condition of the cluster that holds now."""
 
     what: ClusterCondition
@@ -39,16 +39,18 @@ class Fact(NamedTuple):
     detail: str = ""
 
 
-def facts_of(status: Status, nodes: tuple[str, ...], critical: str, own: str) -> frozenset[Fact]:
+def conditions_of(status: Status, nodes: tuple[str, ...], critical: str, own: str) -> frozenset[Condition]:
     """Return the conditions that follow from the status of node `own`. `critical`: the queues that need this node."""
-    facts = [Fact("node_down", node) for node in sorted({*nodes, *status.members} - status.running)]
-    facts += [Fact("alarm", node, resource) for node, resource in sorted(status.alarms)]
-    facts += [Fact("partition", node, other) for node, others in status.partitions.items() for other in others]
+    conditions = [Condition("node_down", node) for node in sorted({*nodes, *status.members} - status.running)]
+    conditions += [Condition("alarm", node, resource) for node, resource in sorted(status.alarms)]
+    conditions += [
+        Condition("partition", node, other) for node, others in status.partitions.items() for other in others
+    ]
     if len(status.running) < majority(len(status.members)):
-        facts += [Fact("quorum_lost", own, ", ".join(sorted(status.members - status.running)))]
+        conditions += [Condition("quorum_lost", own, ", ".join(sorted(status.members - status.running)))]
     elif critical:
-        facts += [Fact("quorum_critical", own, critical)]
-    return frozenset(facts)
+        conditions += [Condition("quorum_critical", own, critical)]
+    return frozenset(conditions)
 
 
 class Watcher(SentinelActor):
@@ -56,38 +58,38 @@ class Watcher(SentinelActor):
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
-        self._facts: frozenset[Fact] = frozenset()
-        self._reached: Mapping[str, Reach] = {}
+        self._conditions: frozenset[Condition] = frozenset()
+        self._reached: Mapping[str, Reachability] = {}
         self._seen: Status | None = None
         self._ask_at = float("inf")
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         state, config = self._state, self._state.config
         booting_s = time.monotonic() - state.server.started_at
-        if state.server.running and (state.came_up or booting_s >= state.timings.slow_boot_s):
-            reached = await reach(config.peers, config.epmd_port)
+        if state.server.running and (state.has_started or booting_s >= state.timings.slow_boot_s):
+            reached = await probe_peers(config.peers, config.epmd_port)
             if self._reached and reached != self._reached:
-                state.ask_look()
+                state.request_poll()
             self._reached = reached
             status = state.status if state.settled else self._status_of_silent(reached)
             if status is not None and (status != self._seen or time.monotonic() >= self._ask_at):
                 await self._compare(status)
-        return REACH_EVERY_S
+        return PROBE_INTERVAL_S
 
     async def _compare(self, status: Status) -> None:
         critical = await self._critical(status)
-        facts = facts_of(status, self._state.config.nodes, critical or "", self._state.node)
+        conditions = conditions_of(status, self._state.config.nodes, critical or "", self._state.node)
         if critical is None:  # the tool failed, so the last answer remains valid
-            facts |= {fact for fact in self._facts if fact.what == "quorum_critical"}
+            conditions |= {condition for condition in self._conditions if condition.what == "quorum_critical"}
         # Ends come first: if only the detail of a fact has changed, the last message must say that it still holds.
-        for fact in sorted(self._facts - facts):
-            await self._announce(fact, on=False)
-        for fact in sorted(facts - self._facts):
-            await self._announce(fact, on=True)
-        self._facts, self._seen = facts, status
+        for condition in sorted(self._conditions - conditions):
+            await self._announce(condition, on=False)
+        for condition in sorted(conditions - self._conditions):
+            await self._announce(condition, on=True)
+        self._conditions, self._seen = conditions, status
         self._ask_at = time.monotonic() + self._state.timings.quorum_retry_s if critical is None else float("inf")
 
-    def _status_of_silent(self, reached: Mapping[str, Reach]) -> Status | None:
+    def _status_of_silent(self, reached: Mapping[str, Reachability]) -> Status | None:
         """Return the status of a server that runs but does not answer; None if it is not known.
 
         With pause_minority a node in a minority stops answering, and one that boots with its data waits for the others.
@@ -110,8 +112,8 @@ class Watcher(SentinelActor):
         except CtlFailed:
             return None
 
-    async def _announce(self, fact: Fact, *, on: bool) -> None:
-        state, (what, node, detail) = self._state, fact
+    async def _announce(self, condition: Condition, *, on: bool) -> None:
+        state, (what, node, detail) = self._state, condition
         change = ClusterChange(what=what, on=on, node=node, detail=detail, seen_by=state.node, at=state.now())
         state.unsent.append(change)
         self.ctx.emit(ClusterChanged(at=change.at, broker=state.node, what=what, on=on, about=node, detail=detail))
@@ -127,7 +129,7 @@ class Announcer(SentinelActor):
         super().__init__(state)
         self._bus = bus
 
-    async def _turn(self) -> float:
+    async def _tick(self) -> float:
         unsent = self._state.unsent
         while unsent:
             change = unsent[0]
@@ -140,4 +142,4 @@ class Announcer(SentinelActor):
                 break  # try again at the next turn; the link reports a lost connection
             if unsent and unsent[0] is change:  # the oldest may have been dropped meanwhile
                 unsent.popleft()
-        return REACH_EVERY_S
+        return PROBE_INTERVAL_S

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.task import TaskDef
 
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """How often `progress` asks the worker, in seconds."""
 
 R = TypeVar("R")
@@ -151,7 +151,7 @@ class Handle(str, Generic[R]):
             if status.has_ended:
                 return
             with suppress(ResultTimeout):  # returns early when the task ends
-                await self.outcome(LOOK_S)
+                await self.outcome(POLL_S)
 
     async def cancel(self) -> Cancellation:
         """Cancel the task, wherever it is. Idempotent.

@@ -20,7 +20,7 @@ IDEMPOTENCY_TTL_S: Final = 86_400.0
 """How long a key belongs to its task by default: a day."""
 KEY_LIMIT: Final = 200
 """Characters of a key."""
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 
 
 class IdempotencyKeys:
@@ -72,7 +72,7 @@ class IdempotencyKeys:
             return claim.task_id
         if claim.task_id == task.id:
             await self._publish(task)
-        elif not await self._has_ended(claim.task_id):
+        elif not await self._is_finished(claim.task_id):
             if task.correlation_id == task.id:
                 task.correlation_id = claim.task_id
             task.id = claim.task_id
@@ -90,14 +90,14 @@ class IdempotencyKeys:
             self._unconfirmed[scoped] = task_id, ttl_s
             self._has_unconfirmed.set()
 
-    async def _has_ended(self, task_id: str) -> bool:
+    async def _is_finished(self, task_id: str) -> bool:
         """Return whether a task has a result, and so was published before its submitter crashed."""
         try:
             return await self._store.result(task_id) is not None
         except WireError:  # there is a result, of a newer version
             return True
 
-    async def confirm_late(self) -> None:
+    async def retry_confirms(self) -> None:
         """Confirm claims again that the store did not take. Runs until cancelled."""
         while True:
             await self._has_unconfirmed.wait()
@@ -117,4 +117,4 @@ class IdempotencyKeys:
             claim = await self._store.claim(scoped, task_id, ttl_s=ttl_s)
             if claim.confirmed or claim.task_id == task_id or anyio.current_time() >= deadline:
                 return claim
-            await anyio.sleep(LOOK_S)
+            await anyio.sleep(POLL_S)

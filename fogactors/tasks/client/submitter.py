@@ -44,7 +44,7 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import longest_s, too_far, too_long
+from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode, encode
@@ -53,7 +53,7 @@ from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 P = ParamSpec("P")
 R = TypeVar("R")
 
-AT_ONCE: Final = 200
+MAX_IN_FLIGHT: Final = 200
 """How many publishes of `submit_many` wait for their confirm at the same time."""
 CLOSE_S: Final = 3.0
 """The deadline for closing the reply queue."""
@@ -127,7 +127,7 @@ class Submitter:
         tasks = await self._group.__aenter__()
         tasks.start_soon(self._listen, name=f"results of {self.id}")
         tasks.start_soon(self._read_clock, name=f"clock of {self.id}")
-        tasks.start_soon(self._keys.confirm_late, name=f"idempotency keys of {self.id}")
+        tasks.start_soon(self._keys.retry_confirms, name=f"idempotency keys of {self.id}")
         if self._history is not None:
             tasks.start_soon(self._history.run, name=f"history of {self.id}")
         return self
@@ -197,7 +197,7 @@ class Submitter:
                 errors.append(error)
 
         async with anyio.create_task_group() as group:
-            for _ in range(AT_ONCE):
+            for _ in range(MAX_IN_FLIGHT):
                 group.start_soon(submit_next)
         submitted = [handles[number] for number in sorted(handles)]
         if errors:
@@ -305,12 +305,12 @@ class Submitter:
 
     def submission(self, flow: Flow[R]) -> Submission[R]:
         """Return the submission of a flow, which has not begun."""
-        return Submission(flow, f"{self.id}-{next(self._number):x}", self._draft, self._advancer)
+        return Submission(flow, f"{self.id}-{next(self._number):x}", self._step_message, self._advancer)
 
-    def _draft(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
+    def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
         """Return the message of a step, for `Advancer` to publish when its turn comes. Any thread may call this."""
         self._check_name(task)
-        if (problem := too_long(task.time_limit, self._max_time_limit_s)) is not None:
+        if (problem := time_limit_error(task.time_limit, self._max_time_limit_s)) is not None:
             raise TaskDefinitionError(f"task {task.name}: {problem}")
         needs, now = task.needs, self._now()
         tier = self._tier_for(*needs)
@@ -433,7 +433,7 @@ class Submitter:
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its id, which is an older one if its idempotency key already has a task."""
-        problem = too_long(task.time_limit, self._max_time_limit_s)
+        problem = time_limit_error(task.time_limit, self._max_time_limit_s)
         if problem is not None:
             raise TaskDefinitionError(f"task {task.name}: {problem}")
         if task.idempotency_key is not None:
@@ -479,8 +479,8 @@ class Submitter:
     async def _listen(self) -> None:
         while True:
             try:
-                async with self._store.listen(done_channel(f"{self.id}-")) as notices:
-                    async for task_ids in notices:
+                async with self._store.listen(done_channel(f"{self.id}-")) as notifications:
+                    async for task_ids in notifications:
                         for event in (event for id_ in task_ids.split(" ") for event in self._waiting.get(id_, ())):
                             event.set()
             except StoreError:
@@ -491,6 +491,6 @@ class Submitter:
 def _until(not_before: datetime, now: datetime) -> float:
     """Return the seconds until a task may start. Raises `TaskDefinitionError` for more than a year."""
     rest_s = (not_before - now).total_seconds()
-    if (problem := too_far(rest_s)) is not None:
+    if (problem := delay_error(rest_s)) is not None:
         raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")
     return max(0.0, rest_s)

@@ -18,7 +18,7 @@ from fogactors.errors import BusError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store.flows import FLOW
 from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, Store
-from fogactors.tasks.commands import ANSWER_S, CommandClient
+from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
 
@@ -98,7 +98,7 @@ class Tracker:
     async def close(self) -> None:
         await self._commands.close()
 
-    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = ANSWER_S) -> Cancellation:
+    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
         """Cancel a task, as `Handle.cancel` does.
 
         Args:
@@ -116,11 +116,11 @@ class Tracker:
             record = await self._record(task_id, name)
         except StoreError as unavailable:
             try:
-                told = _said(await self._ask("cancel", task_id, wait_s))
+                notified = _status_of(await self._ask("cancel", task_id, wait_s))
             except BusError as error:
-                told = f"the executors could not be told either ({error})"
+                notified = f"the executors could not be told either ({error})"
             # The same type, so that callers can still tell unavailable from refused.
-            text = f"{task_id} is not recorded as cancelled: {unavailable}; {told}; cancel it again"
+            text = f"{task_id} is not recorded as cancelled: {unavailable}; {notified}; cancel it again"
             raise type(unavailable)(text) from unavailable
         if record.state != "cancelled":
             return Cancellation(
@@ -128,7 +128,7 @@ class Tracker:
                 state=record.state,
                 found="not held",
                 worker=record.worker,
-                note=f"it had already {_ENDED[record.state]}",
+                note=f"it had already {_FINISHED[record.state]}",
             )
         try:
             held = await self._ask("cancel", task_id, wait_s)
@@ -147,7 +147,7 @@ class Tracker:
         note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
         return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
 
-    async def where(self, task_id: str, *, wait_s: float = ANSWER_S) -> TaskStatus:
+    async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
         """Return the status of a task.
 
         Args:
@@ -223,7 +223,7 @@ class Tracker:
         return next((held for held in map(_held, replies) if held is not None), None)
 
 
-_ENDED: Final[dict[TaskState, str]] = {
+_FINISHED: Final[dict[TaskState, str]] = {
     "succeeded": "succeeded",
     "failed": "failed",
     "cancelled": "been cancelled",
@@ -241,7 +241,7 @@ def _held(reply: ControlReply) -> HeldTaskStatus | None:
     return found
 
 
-def _said(held: HeldTaskStatus | None) -> str:
+def _status_of(held: HeldTaskStatus | None) -> str:
     if held is None:
         return "the executors were told, and none has it"
     return f"{held.worker} had it {held.state} and was told"

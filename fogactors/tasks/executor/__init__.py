@@ -11,6 +11,6 @@ The way of a task, in the order of `actor.py`:
 | its function runs | `TierExecutor._run`, `attempt.py` |
 | its result is stored with all that end meanwhile, then acked | `TierExecutor._record_results`, `settle.py` |
 
-What cannot go straight on leaves this way: `_refuse` (no task, or none for this executor), `_look_up` (it may have run
+What cannot go straight on leaves this way: `_reject` (no task, or none for this executor), `_look_up` (it may have run
 before, or comes early), `_settle` with an outcome other than success (a retry, a dead letter, a hand back).
 """

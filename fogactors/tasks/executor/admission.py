@@ -20,7 +20,7 @@ from fogactors.errors import (
 from fogactors.messages import DeadLetter, Reason, TaskMessage
 from fogactors.store.clock import SKEW_TOLD_S, Clock, skew_text
 from fogactors.store.flows import FLOW
-from fogactors.tasks.deadletter import DIED, from_delivery, of_task
+from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.events import TaskRejected
 from fogactors.tasks.executor.attempt import FailedPermanently
 from fogactors.tasks.executor.intake import QueueSubscription
@@ -30,7 +30,7 @@ from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry
 from fogactors.tasks.task import task as define
 from fogactors.tasks.tiers import Amount, Tiers
-from fogactors.tasks.times import longest_s, too_long
+from fogactors.tasks.times import longest_s, time_limit_error
 from fogactors.tasks.unknown import duration, next_delay_s
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT, delayed_s
@@ -45,7 +45,7 @@ SUSPECT_AFTER: Final = 2
 GROWTH_BYTES: Final = 1024
 """Bytes that republishing may add to a message: counts, a time and an origin."""
 
-REMEMBERED: Final = 10_000
+MAX_UNKNOWN: Final = 10_000
 """Unknown names and tasks that one executor remembers. The limit is needed because they come from outside."""
 REPORTED_NAMES: Final = 5
 """Unknown names that one executor includes in its heartbeat."""
@@ -123,9 +123,9 @@ class Admission:
                     raise UnknownTask(f"no executor knew it for {duration(task.unknown_s)}; {error}") from None
                 raise
             limit_s = task.time_limit or definition.time_limit or self._time_limit_s
-            if (why := too_long(limit_s, self._longest_s)) is not None:
+            if (detail := time_limit_error(limit_s, self._longest_s)) is not None:
                 # The broker would redeliver it during each run.
-                raise TaskDefinitionError(why)
+                raise TaskDefinitionError(detail)
             # By the tier of the queue, not of the message: otherwise a task that never fits could block its queue.
             if task.cpu is None and task.memory_mb is None:
                 amount = self._shares[source.tier]
@@ -134,10 +134,12 @@ class Admission:
         except Exception as error:  # an unexpected error ends this delivery, not the executor
             info, reason = error_info(error), _REASONS.get(type(error), "rejected")
             ran = task.attempt - 1 + failed_deliveries(task, delivery)
-            return Rejection(subscription, delivery, of_task(task, delivery, reason, info, attempts=ran, at=at), task)
+            return Rejection(subscription, delivery, from_task(task, delivery, reason, info, attempts=ran, at=at), task)
         # The arguments of a flow step are checked later, when its input has been read.
-        if FLOW not in task.id and (why := definition.mismatch(task.args)):
-            return HeldTask(task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, limit_s, mismatch=why)
+        if FLOW not in task.id and (detail := definition.mismatch(task.args)):
+            return HeldTask(
+                task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, limit_s, mismatch=detail
+            )
         return HeldTask(task, definition, delivery, subscription, source, amount, since, limit_s)
 
     def _check(self, task: TaskMessage, delivery: Delivery) -> None:
@@ -202,7 +204,7 @@ def early_by(held: HeldTask, now: datetime, clock: Clock) -> float:
     return 0.0 if close_enough(rest_s) else rest_s
 
 
-def too_late(task: TaskMessage, now: datetime, clock: Clock) -> FailedPermanently | None:
+def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPermanently | None:
     """Return the outcome of a task whose deadline passed before its first start, otherwise `None`.
 
     Without the store's clock no task expires: a late run does less harm than a wrong clock.
@@ -241,7 +243,7 @@ class UnknownTasks:
         """Return whether a name is seen for the first time, so that it is logged once and not for each task."""
         if name in self._names:
             return False
-        if len(self._names) >= REMEMBERED:
+        if len(self._names) >= MAX_UNKNOWN:
             self._names.clear()
         self._names.add(name)
         return True
@@ -254,10 +256,10 @@ class UnknownTasks:
             at: the time of day.
             now: the same moment on the event loop's clock.
         """
-        while len(self._delayed) >= REMEMBERED:
+        while len(self._delayed) >= MAX_UNKNOWN:
             del self._delayed[next(iter(self._delayed))]
         delay_s = next_delay_s(held.task.unknown_s)
-        why = f" with these arguments ({held.mismatch})" if held.mismatch else ""
+        detail = f" with these arguments ({held.mismatch})" if held.mismatch else ""
         where = HeldTaskStatus(
             state="waiting",
             name=held.task.name,
@@ -265,7 +267,7 @@ class UnknownTasks:
             since=at,
             mode=held.definition.mode,
             worker=self._worker,
-            note=f"it does not know this task{why}, which is offered to all executors again after {delay_s} s",
+            note=f"it does not know this task{detail}, which is offered to all executors again after {delay_s} s",
         )
         self._delayed[held.task.id] = (now + delay_s, where)
 

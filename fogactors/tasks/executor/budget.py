@@ -33,26 +33,26 @@ class MemoryBudget:
 
     def __init__(self, total_mb: int = 0) -> None:
         self.total_mb = total_mb
-        self._books = _Books(_units(total_mb) if total_mb else None)
+        self._ledger = _Ledger(_units(total_mb) if total_mb else None)
 
     @property
     def free_mb(self) -> float:
         """The free memory; infinite without a limit."""
-        return self._books.free / _UNITS_PER_MB
+        return self._ledger.free / _UNITS_PER_MB
 
     def claimant(self, wake: Callable[[], None]) -> Claimant:
         """Return the part of one executor.
 
         `wake` is called when its waiting request may fit, and sometimes when it does not. It may call `take` at once.
         """
-        return Claimant(self._books, wake)
+        return Claimant(self._ledger, wake)
 
 
 class Claimant:
     """The part of one executor, from its start to its end."""
 
-    def __init__(self, books: _Books, wake: Callable[[], None]) -> None:
-        self._books = books
+    def __init__(self, books: _Ledger, wake: Callable[[], None]) -> None:
+        self._ledger = books
         self._account = _Account(wake)
         books.accounts.append(self._account)
 
@@ -61,19 +61,19 @@ class Claimant:
 
         A claimant has one request at a time. A call for another amount replaces it and keeps its place.
         """
-        return self._books.take(self._account, _units(mb))
+        return self._ledger.take(self._account, _units(mb))
 
     def withdraw(self) -> None:
         """Withdraw the request, when its task has left the run queue. Otherwise it would block the others."""
-        self._books.withdraw(self._account)
+        self._ledger.withdraw(self._account)
 
-    def give_back(self, mb: float) -> None:
+    def release(self, mb: float) -> None:
         """Give back an amount that was taken. Does nothing after `close`."""
-        self._books.give_back(self._account, _units(mb))
+        self._ledger.release(self._account, _units(mb))
 
     def close(self) -> None:
         """Give back everything when the executor ends. Idempotent."""
-        self._books.close(self._account)
+        self._ledger.close(self._account)
 
 
 class _Account:
@@ -83,55 +83,55 @@ class _Account:
         wake: called when its request may fit.
         early: memory that it took before the first request in the line began to wait.
         late: memory that it took since then.
-        wish: the amount of its waiting request.
+        requested: the amount of its waiting request.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.wake = wake
         self.early = 0
         self.late = 0
-        self.wish = 0
+        self.requested = 0
 
 
-class _Books:
+class _Ledger:
     """The accounts of all claimants, and the line of their requests. `total`: KiB; `None` means no limit."""
 
     def __init__(self, total: int | None) -> None:
         self._total: float = math.inf if total is None else total
         self.accounts: list[_Account] = []
-        self._line: list[_Account] = []
+        self._waiters: list[_Account] = []
 
     @property
     def free(self) -> float:
         return self._total - sum(each.early + each.late for each in self.accounts)
 
     def take(self, account: _Account, amount: int) -> bool:
-        amount = self._at_most_all(amount)
+        amount = self._clamp(amount)
         if account not in self.accounts:
             return False
         fits = self._fits(account, amount)
         if fits:
-            if self._line and self._line[0] is not account:
+            if self._waiters and self._waiters[0] is not account:
                 account.late += amount
             else:
                 account.early += amount
-            self._leave_line(account)
+            self._remove_waiter(account)
         else:
-            account.wish = amount
-            if account not in self._line:
-                self._line.append(account)
-                self._count_anew(account)
+            account.requested = amount
+            if account not in self._waiters:
+                self._waiters.append(account)
+                self._recount(account)
         self._wake()
         return fits
 
     def withdraw(self, account: _Account) -> None:
-        self._leave_line(account)
+        self._remove_waiter(account)
         self._wake()
 
-    def give_back(self, account: _Account, amount: int) -> None:
+    def release(self, account: _Account, amount: int) -> None:
         if account not in self.accounts:
             return
-        amount = self._at_most_all(amount)
+        amount = self._clamp(amount)
         # Early memory first: it is not known which was meant, and the error only lets fewer tasks pass the line.
         early = min(amount, account.early)
         account.early -= early
@@ -140,39 +140,39 @@ class _Books:
 
     def close(self, account: _Account) -> None:
         if account in self.accounts:
-            self._leave_line(account)
+            self._remove_waiter(account)
             self.accounts.remove(account)
             self._wake()
 
-    def _at_most_all(self, amount: int) -> int:
+    def _clamp(self, amount: int) -> int:
         return amount if amount <= self._total else int(self._total)
 
     def _fits(self, account: _Account, amount: int) -> bool:
         free = self.free
-        first = self._line[0] if self._line else account
+        first = self._waiters[0] if self._waiters else account
         if first is account:
             return amount <= free
-        if first.wish <= free:  # it is being served: its claimant has been woken
-            return amount <= free - first.wish
+        if first.requested <= free:  # it is being served: its claimant has been woken
+            return amount <= free - first.requested
         late = sum(each.late for each in self.accounts)
-        return amount <= free and late + amount <= self._total - first.wish
+        return amount <= free and late + amount <= self._total - first.requested
 
-    def _leave_line(self, account: _Account) -> None:
-        if account in self._line:
-            was_first = self._line[0] is account
-            self._line.remove(account)
-            if was_first and self._line:
-                self._count_anew(self._line[0])
+    def _remove_waiter(self, account: _Account) -> None:
+        if account in self._waiters:
+            was_first = self._waiters[0] is account
+            self._waiters.remove(account)
+            if was_first and self._waiters:
+                self._recount(self._waiters[0])
 
-    def _count_anew(self, waiting: _Account) -> None:
+    def _recount(self, waiting: _Account) -> None:
         """Count all memory in use as early if this request is now the first in the line."""
-        if self._line[0] is waiting:
+        if self._waiters[0] is waiting:
             for each in self.accounts:
                 each.early, each.late = each.early + each.late, 0
 
     def _wake(self) -> None:
-        for each in tuple(self._line):
-            if each in self._line and self._fits(each, each.wish):  # the wake of another one may have served it
+        for each in tuple(self._waiters):
+            if each in self._waiters and self._fits(each, each.requested):  # the wake of another one may have served it
                 each.wake()
 
 

@@ -18,7 +18,7 @@ from fogactors.store.types import Store
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 
-MOST_TOLD: Final = 100_000
+MAX_NOTIFIED: Final = 100_000
 """Cancellations to remember from commands. The store has all of them, and each new connection loads them again."""
 
 
@@ -63,10 +63,10 @@ class Cancellations(Loader):
         self._store = store
         self._changed = changed
         self._recorded: dict[str, int] = {}
-        self._told: dict[str, int] = {}
+        self._notified: dict[str, int] = {}
 
     def __contains__(self, task: TaskMessage) -> bool:
-        return task.generation <= max(self._recorded.get(task.id, -1), self._told.get(task.id, -1))
+        return task.generation <= max(self._recorded.get(task.id, -1), self._notified.get(task.id, -1))
 
     def should_stop(self, task: TaskMessage) -> bool:
         """Return whether a task is cancelled, or its flow. The replay of a step runs without its flow."""
@@ -82,9 +82,9 @@ class Cancellations(Loader):
         The command does not name the generation of the task. Until `look_up` knows it, this is the first one. The task
         may be delivered with the very next message, so this cannot wait for the store.
         """
-        self._told.setdefault(task_id, 0)
-        while len(self._told) > MOST_TOLD:
-            del self._told[next(iter(self._told))]
+        self._notified.setdefault(task_id, 0)
+        while len(self._notified) > MAX_NOTIFIED:
+            del self._notified[next(iter(self._notified))]
 
     async def look_up(self, task_id: str) -> None:
         """Ask the store which generation of a task was cancelled. A later replay has a newer one and must run."""
@@ -93,6 +93,6 @@ class Cancellations(Loader):
                 result = await self._store.result(task_id)
         except (StoreError, WireError, TimeoutError):
             return
-        if result is not None and result.state == "cancelled" and result.generation > self._told.get(task_id, -1):
-            self._told[task_id] = result.generation
+        if result is not None and result.state == "cancelled" and result.generation > self._notified.get(task_id, -1):
+            self._notified[task_id] = result.generation
             self._changed()

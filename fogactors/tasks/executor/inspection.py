@@ -10,14 +10,14 @@ from typing import Any, Final, Literal
 
 import msgspec.inspect as types
 import psutil
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fogactors.messages import AttemptCount, Count, Number, Priority, Seconds, Text
 from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
 
-MOST_RUNNING: Final = 100
+MAX_REPORTED_RUNNING: Final = 100
 """Running tasks that an executor names."""
 
 
@@ -34,13 +34,13 @@ class Inspection(Struct, frozen=True):
     """An executor at this moment.
 
     Attributes:
-        refuses: why it accepts no tasks, such as `paused`; `None`: it accepts them.
+        pause_reason: why it accepts no tasks, such as `paused`; `None`: it accepts them.
         running: its oldest running tasks, by id.
     """
 
     worker: Text
     load: Load
-    refuses: Text | None
+    pause_reason: Text | None = field(name="refuses")
     running: dict[Text, HeldTaskStatus]
     machine: Machine
 

@@ -24,7 +24,7 @@ HELP_PRIORITY: Final = 0
 REFILL_S: Final = 0.03
 """How long the broker takes at most to deliver the next task after an ack."""
 
-SUBSCRIBE_AGAIN_S: Final = 0.1
+RESUBSCRIBE_S: Final = 0.1
 """The wait before the second try to subscribe. It doubles with each further one, up to 1.6 s."""
 
 
@@ -39,8 +39,8 @@ class QueueSubscription:
         prefetch: how many unsettled deliveries the broker sends at most.
         consumer: `None` until the broker has confirmed it.
         cancelled: whether it was told to stop.
-        ended: whether the broker has confirmed that nothing more comes. The channel stays open until all deliveries are
-            settled, because a delivery can be settled only on its own channel.
+        finished: whether the broker has confirmed that nothing more comes. The channel stays open until all deliveries
+            are settled, because a delivery can be settled only on its own channel.
         replaced: whether another subscription takes its place.
         unsettled: the number of unsettled deliveries.
         received: the number of all deliveries.
@@ -54,7 +54,7 @@ class QueueSubscription:
     prefetch: int
     consumer: Consumer | None = None
     cancelled: bool = False
-    ended: bool = False
+    finished: bool = False
     replaced: bool = False
     unsettled: int = 0
     received: int = 0
@@ -85,7 +85,7 @@ class Intake:
         own: the executor's tier.
         prefetch: unsettled deliveries from each queue of the own tier.
         deliver: gets each delivery. Called by the bus, so it must not block.
-        tell: gets the messages above.
+        post: gets the messages above.
         wanted: returns whether the executor accepts tasks.
         routes: the queues; by default those of the tiers.
         clock: the event loop's clock.
@@ -104,7 +104,7 @@ class Intake:
         *,
         prefetch: int,
         deliver: Callable[[QueueSubscription, Delivery], None],
-        tell: Callable[[SubscriptionLost | SubscribeFailed], None],
+        post: Callable[[SubscriptionLost | SubscribeFailed], None],
         wanted: Callable[[], bool] = lambda: True,
         routes: TaskRoutes | None = None,
         clock: Callable[[], float] = anyio.current_time,
@@ -113,7 +113,7 @@ class Intake:
         self._prefetch = prefetch
         self._helping_prefetch = 1
         self._deliver = deliver
-        self._tell = tell
+        self._post = post
         self._wanted = wanted
         self.generation = 0
         self.paused: frozenset[str] = frozenset()
@@ -170,24 +170,24 @@ class Intake:
         # Each queue in a task of its own: after a start of the broker they become available one after the other.
         self.generation += 1
         for source in self.own:
-            tasks.start_soon(self.keep_trying, source)
+            tasks.start_soon(self.open_with_retry, source)
 
-    async def keep_trying(self, source: Source) -> None:
+    async def open_with_retry(self, source: Source) -> None:
         """Subscribe to a queue of the own tier, and repeat it until it works or is no longer wanted.
 
         The first failure is reported as `SubscribeFailed`. A queue may be unavailable while its leader is elected. That
         must not end the executor, because every running task would then have a failed delivery.
         """
-        told, delay_s, generation = False, SUBSCRIBE_AGAIN_S, self.generation
+        reported, delay_s, generation = False, RESUBSCRIBE_S, self.generation
         while self._wanted() and self.generation == generation and not self._has(source):
             try:
                 return await self.open(source)
             except BusError as error:
-                if not told and self._wanted():
-                    told = True
-                    self._tell(SubscribeFailed(source, error))
+                if not reported and self._wanted():
+                    reported = True
+                    self._post(SubscribeFailed(source, error))
             await anyio.sleep(delay_s)
-            delay_s = min(2 * delay_s, 16 * SUBSCRIBE_AGAIN_S)
+            delay_s = min(2 * delay_s, 16 * RESUBSCRIBE_S)
         return None
 
     async def open_helping(self) -> None:
@@ -252,11 +252,11 @@ class Intake:
         except BusError:
             stalled.replaced = False
             if stalled not in self._open and not stalled.helps:  # the broker has cancelled it meanwhile
-                await self.keep_trying(stalled.source)
+                await self.open_with_retry(stalled.source)
             return
         await self._cancel([stalled])
 
-    def ended(self, subscription: QueueSubscription) -> None:
+    def finished(self, subscription: QueueSubscription) -> None:
         """Take note that a task has ended, so that its delivery will soon be settled.
 
         If the broker has sent as many as it may, the next one is probably on its way then. Until it is here, no free
@@ -268,9 +268,9 @@ class Intake:
     def settled(self, subscription: QueueSubscription) -> bool:
         """Count a delivery as settled. Return whether it was the last of an ended consumer, whose channel can be
         closed."""
-        self.ended(subscription)
+        self.finished(subscription)
         subscription.unsettled -= 1
-        return subscription.ended and subscription.unsettled <= 0
+        return subscription.finished and subscription.unsettled <= 0
 
     def expected_s(self, source: Source) -> float:
         """Return for how many seconds a delivery from this source is still expected; 0: none is."""
@@ -301,13 +301,13 @@ class Intake:
                 on_delivery,
                 prefetch=subscription.prefetch,
                 priority=HELP_PRIORITY if helps else OWN_PRIORITY,
-                on_lost=lambda reason: self._tell(SubscriptionLost(subscription, reason)),
+                on_lost=lambda reason: self._post(SubscriptionLost(subscription, reason)),
             )
         except BusError:
             self._open.remove(subscription)
             raise
         if subscription.cancelled:  # during the round trip
-            await self._end(subscription, subscription.consumer)
+            await self._deactivate(subscription, subscription.consumer)
 
     def _has(self, source: Source) -> bool:
         mine = (each for each in self._open if each.source == source)
@@ -319,12 +319,12 @@ class Intake:
             each.cancelled = True
         for each in going:
             if each.consumer is not None:
-                await self._end(each, each.consumer)
+                await self._deactivate(each, each.consumer)
 
-    async def _end(self, subscription: QueueSubscription, consumer: Consumer) -> None:
+    async def _deactivate(self, subscription: QueueSubscription, consumer: Consumer) -> None:
         with suppress(BusError):  # the connection is gone, and the consumer with it
             await consumer.cancel()
-        subscription.ended = True
+        subscription.finished = True
         if subscription.unsettled <= 0:
             await self.close_channel(subscription)
 

@@ -16,7 +16,7 @@ import anyio
 
 from fogactors.tasks.garbage import collector
 
-CANCEL_AGAIN_S: Final = 1.0
+CANCEL_RETRY_S: Final = 1.0
 """A function may catch a cancellation and go on. Then it is cancelled again after this time."""
 
 Job = asyncio.Task[None]
@@ -79,7 +79,7 @@ class Jobs:
         # `create_task` of uvloop takes a microsecond more.
         job = asyncio.Task(guarded, loop=self.loop, name=name, context=self._context.copy())
         self._jobs.add(job)
-        job.add_done_callback(self._ended)
+        job.add_done_callback(self._finished)
         return job
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -100,7 +100,7 @@ class Jobs:
         while self._jobs and (rest_s := until - self.loop.time()) > 0:
             for job in self._jobs:
                 job.cancel()
-            await asyncio.wait(self._jobs, timeout=min(rest_s, CANCEL_AGAIN_S))
+            await asyncio.wait(self._jobs, timeout=min(rest_s, CANCEL_RETRY_S))
 
     def _call(self, function: Callable[[], object]) -> None:
         if self.is_closed:
@@ -110,7 +110,7 @@ class Jobs:
         except Exception as error:
             self._failed(error)
 
-    def _ended(self, job: Job) -> None:
+    def _finished(self, job: Job) -> None:
         self._jobs.discard(job)
         collector.check()
         if not job.cancelled() and isinstance(error := job.exception(), Exception) and not self.is_closed:
@@ -128,47 +128,47 @@ class TimeLimits:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._ends: dict[asyncio.Task[Any], float] = {}
-        self._over: set[asyncio.Task[Any]] = set()
+        self._deadlines: dict[asyncio.Task[Any], float] = {}
+        self._expired: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._looks_at = math.inf  # uvloop's timers do not always know it
+        self._check_at = math.inf  # uvloop's timers do not always know it
 
     def start(self, job: asyncio.Task[Any], seconds: float) -> None:
-        """Cancel a job after `seconds`, and then again and again until `end`."""
-        end = self._ends[job] = self._loop.time() + seconds
-        if end < self._looks_at:
-            self._look_at(end)
+        """Cancel a job after `seconds`, and then again and again until `deadline`."""
+        deadline = self._deadlines[job] = self._loop.time() + seconds
+        if deadline < self._check_at:
+            self._schedule_check(deadline)
 
-    def is_over(self, job: asyncio.Task[Any]) -> bool:
+    def is_expired(self, job: asyncio.Task[Any]) -> bool:
         """Return whether a job was cancelled for its time limit."""
-        return job in self._over
+        return job in self._expired
 
-    def end(self, job: asyncio.Task[Any]) -> None:
+    def remove(self, job: asyncio.Task[Any]) -> None:
         """Forget a job whose work has ended."""
-        self._ends.pop(job, None)
-        self._over.discard(job)
+        self._deadlines.pop(job, None)
+        self._expired.discard(job)
 
     def cancel(self, job: asyncio.Task[Any]) -> None:
-        """Cancel a job now. One that has a time limit is cancelled again until `end`."""
+        """Cancel a job now. One that has a time limit is cancelled again until `deadline`."""
         job.cancel()
-        if job in self._ends:
-            self.start(job, CANCEL_AGAIN_S)
+        if job in self._deadlines:
+            self.start(job, CANCEL_RETRY_S)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look_at(self, end: float) -> None:
+    def _schedule_check(self, deadline: float) -> None:
         self.close()
-        self._looks_at = end
-        self._timer = self._loop.call_at(end, self._look)
+        self._check_at = deadline
+        self._timer = self._loop.call_at(deadline, self._check_deadlines)
 
-    def _look(self) -> None:
-        self._looks_at, now = math.inf, self._loop.time()
-        for job, end in self._ends.items():
-            if end <= now:
-                self._over.add(job)
-                self._ends[job] = now + CANCEL_AGAIN_S
+    def _check_deadlines(self) -> None:
+        self._check_at, now = math.inf, self._loop.time()
+        for job, deadline in self._deadlines.items():
+            if deadline <= now:
+                self._expired.add(job)
+                self._deadlines[job] = now + CANCEL_RETRY_S
                 job.cancel()
-        if self._ends:
-            self._look_at(min(self._ends.values()))
+        if self._deadlines:
+            self._schedule_check(min(self._deadlines.values()))

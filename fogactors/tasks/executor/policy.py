@@ -25,7 +25,7 @@ PASSES: Final = 10
 
 
 RESERVE_S: Final = 0.05
-RESERVE_MOST: Final = 300
+MAX_RESERVE: Final = 300
 """See `reserve`."""
 
 
@@ -48,7 +48,7 @@ def _nothing() -> Mapping[Source, int]:
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class FairnessState:
     """The state that `choose` carries from one start to the next.
 
     Attributes:
@@ -60,12 +60,12 @@ class Turn:
     passed: Mapping[Source, int] = field(default_factory=_nothing)
 
 
-_ALONE: Final = Turn()
+_ALONE: Final = FairnessState()
 
 
 def choose(
-    free: Amount, heads: Mapping[Source, Amount], order: tuple[Source, ...], turn: Turn, guarantee_every: int
-) -> tuple[Source | None, Turn]:
+    free: Amount, heads: Mapping[Source, Amount], order: tuple[Source, ...], turn: FairnessState, guarantee_every: int
+) -> tuple[Source | None, FairnessState]:
     """Return the source whose first task starts now, if any, and the state for the next choice.
 
     Args:
@@ -94,7 +94,9 @@ def choose(
     return None, turn
 
 
-def _after(started: Source, blocked: set[Source], waiting: list[Source], turn: Turn, own: str) -> Turn:
+def _after(
+    started: Source, blocked: set[Source], waiting: list[Source], turn: FairnessState, own: str
+) -> FairnessState:
     skipped: dict[Source, int] = {}
     passed: dict[Source, int] = {}
     for source in waiting:
@@ -104,7 +106,7 @@ def _after(started: Source, blocked: set[Source], waiting: list[Source], turn: T
         skipped[source] = turn.skipped.get(source, 0) + same_kind
         # The own tier always comes before helped ones, so a start there does not count as passing a helped task.
         passed[source] = turn.passed.get(source, 0) + (source in blocked and (same_kind or source.tier == own))
-    return Turn(skipped, passed)
+    return FairnessState(skipped, passed)
 
 
 def should_help(
@@ -140,4 +142,4 @@ def reserve(per_s: float, least: int) -> int:
         per_s: tasks that the executor ends in a second.
         least: the configured number.
     """
-    return max(least, min(int(per_s * RESERVE_S), RESERVE_MOST))
+    return max(least, min(int(per_s * RESERVE_S), MAX_RESERVE))

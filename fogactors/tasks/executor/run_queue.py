@@ -14,7 +14,7 @@ from itertools import islice
 from fogactors.messages import Count
 from fogactors.tasks.context import progress_of
 from fogactors.tasks.executor.budget import Claimant
-from fogactors.tasks.executor.policy import Source, Turn, choose, sources
+from fogactors.tasks.executor.policy import FairnessState, Source, choose, sources
 from fogactors.tasks.executor.settle import HeldTask
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.tiers import Amount, Tiers
@@ -59,7 +59,7 @@ class RunQueue:
     Attributes:
         free: what no task uses of the tier.
         expected_s: returns for how many seconds a delivery from a source is expected; see `Intake.expected_s`.
-        held_back_s: how many seconds the last `start` holds a task back for such a delivery.
+        deferred_s: how many seconds the last `start` holds a task back for such a delivery.
     """
 
     def __init__(self, tiers: Tiers, own: str, guarantee_every: int, memory: Claimant | None = None) -> None:
@@ -75,13 +75,13 @@ class RunQueue:
         """The tasks that wait for a permit, as an ordered set."""
         self._running: set[HeldTask] = set()
         self._with_share: set[HeldTask] = set()
-        self._turn = Turn()
+        self._turn = FairnessState()
         self._memory = memory
         self._waits_for_memory = False
         self._resuming: dict[HeldTask, Callable[[], None]] = {}
         self.free: Amount = self._size
         self.expected_s: Callable[[Source], float] = lambda _: 0.0
-        self.held_back_s = 0.0
+        self.deferred_s = 0.0
 
     @property
     def running(self) -> frozenset[HeldTask]:
@@ -118,9 +118,9 @@ class RunQueue:
         held = next((held for held in (*self._running, *waiting, *self._limited) if held.task.id == task_id), None)
         return None if held is None else self._where(held, worker, at, now)
 
-    def longest_running(self, most: int, worker: str, at: datetime, now: float) -> dict[str, HeldTaskStatus]:
+    def longest_running(self, max_count: int, worker: str, at: datetime, now: float) -> dict[str, HeldTaskStatus]:
         """Return the states of the running tasks by id, the oldest first. `where` describes the other arguments."""
-        oldest = sorted(self._running, key=lambda held: held.started or at)[:most]
+        oldest = sorted(self._running, key=lambda held: held.started or at)[:max_count]
         return {held.task.id: self._where(held, worker, at, now) for held in oldest}
 
     def _where(self, held: HeldTask, worker: str, at: datetime, now: float) -> HeldTaskStatus:
@@ -147,7 +147,7 @@ class RunQueue:
         """Remove and return the waiting tasks that `which` selects."""
         pulled = [held for held in self._limited if which(held)]
         for held in pulled:
-            self._end_wait(held)
+            self._stop_waiting(held)
         for source, queue in list(self._waiting.items()):
             kept: deque[HeldTask] = deque()
             for held in queue:
@@ -158,10 +158,10 @@ class RunQueue:
             self._stop_waiting_for_memory()
         return pulled
 
-    def pull_beyond(self, most: int) -> list[HeldTask]:
-        """Remove and return the tasks that wait behind the first `most` of their source."""
-        behind = {held for queue in self._waiting.values() for held in islice(queue, most, None)}
-        return self.pull(behind.__contains__) if behind else []
+    def pull_beyond(self, max_count: int) -> list[HeldTask]:
+        """Remove and return the tasks that wait behind the first `max_count` of their source."""
+        excess = {held for queue in self._waiting.values() for held in islice(queue, max_count, None)}
+        return self.pull(excess.__contains__) if excess else []
 
     # -- tasks that wait for a permit
 
@@ -174,10 +174,10 @@ class RunQueue:
     def wake(self, held: HeldTask) -> None:
         """Make a task the next of its source, if it was set aside."""
         if held in self._limited:
-            self._end_wait(held)
+            self._stop_waiting(held)
             self._waiting.setdefault(held.source, deque()).appendleft(held)
 
-    def _end_wait(self, held: HeldTask) -> None:
+    def _stop_waiting(self, held: HeldTask) -> None:
         del self._limited[held]
         held.subscription.limited -= 1
 
@@ -185,12 +185,12 @@ class RunQueue:
 
     def start(self) -> HeldTask | None:
         """Return the task that runs next, if one fits. It has its share until `release`."""
-        self.held_back_s = 0.0
+        self.deferred_s = 0.0
         if not self._waiting:
             return self._stop_waiting_for_memory()
         heads = {source: queue[0].amount for source, queue in self._waiting.items()}
         source, turn = choose(self.free, heads, self._order, self._turn, self._guarantee_every)
-        if source is None or self._is_held_back(source):
+        if source is None or self._should_defer(source):
             return self._stop_waiting_for_memory()
         if not self._take_share(self._waiting[source][0]):
             return None  # it keeps its turn: starting smaller tasks instead would starve it
@@ -204,17 +204,17 @@ class RunQueue:
         if not self._waiting[source]:
             del self._waiting[source]
 
-    def _is_held_back(self, source: Source) -> bool:
+    def _should_defer(self, source: Source) -> bool:
         """Return whether to wait for a more urgent delivery, unless the guarantee gives this source its turn."""
         before = self._before[source]
         if not before or self._turn.skipped.get(source, 0) >= self._guarantee_every - 1:
             return False
         for each in before:
             if each not in self._waiting:
-                self.held_back_s = max(self.held_back_s, self.expected_s(each))
-        return self.held_back_s > 0
+                self.deferred_s = max(self.deferred_s, self.expected_s(each))
+        return self.deferred_s > 0
 
-    def ended(self, held: HeldTask) -> None:
+    def finished(self, held: HeldTask) -> None:
         """Remove a task from the running ones. It keeps its share until `release`, as an abandoned thread must."""
         self._running.discard(held)
 
@@ -225,7 +225,7 @@ class RunQueue:
         if held in self._with_share:
             self._with_share.remove(held)
             if self._memory is not None:
-                self._memory.give_back(held.amount.memory_mb)
+                self._memory.release(held.amount.memory_mb)
             # An empty tier has its exact size: sums of fractions drift, and the drift would stay.
             self.free = self.free + held.amount if self._with_share else self._size
 
@@ -265,7 +265,7 @@ class RunQueue:
     # -- helping smaller tiers
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether no task of the own tier waits, and the smallest share of the smallest tier would fit."""
         return not any(self._heads(own=True)) and self.free.fits(self._least)
 

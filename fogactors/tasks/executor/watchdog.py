@@ -24,7 +24,7 @@ CHECKS: Final = 5
 """Checks during `watchdog_s`. A stall is noticed after `watchdog_s` and two more checks, at the latest."""
 
 
-class Quiet(Struct, frozen=True):
+class Silence(Struct, frozen=True):
     """The silence of one subscription.
 
     Attributes:
@@ -38,20 +38,22 @@ class Quiet(Struct, frozen=True):
     suspect: bool = False
 
 
-def look(now: float, received: int, has_room: bool, seen: Quiet | None, limit_s: float) -> tuple[Quiet, bool]:
+def check_silence(
+    now: float, received: int, has_capacity: bool, seen: Silence | None, limit_s: float
+) -> tuple[Silence, bool]:
     """Return the new state of a subscription, and whether to ask the broker for the length of its queue."""
-    if seen is None or received != seen.received or not has_room:
-        return Quiet(received, now), False
+    if seen is None or received != seen.received or not has_capacity:
+        return Silence(received, now), False
     return seen, seen.suspect or now - seen.since >= limit_s
 
 
-def answered(now: float, ready: int, seen: Quiet) -> tuple[Quiet, bool]:
+def check_depth(now: float, ready: int, seen: Silence) -> tuple[Silence, bool]:
     """Return the new state of a silent subscription with `ready` waiting messages, and whether it is stalled.
 
     The first time is no stall: a message that was just published also waits for a moment.
     """
     if not ready:
-        return Quiet(seen.received, now), False
+        return Silence(seen.received, now), False
     return replace(seen, suspect=True), seen.suspect
 
 
@@ -76,7 +78,7 @@ class Watchdog:
         self._replace = replace
         self._emit = emit
         self._worker = worker
-        self._seen: dict[QueueSubscription, Quiet] = {}
+        self._seen: dict[QueueSubscription, Silence] = {}
 
     async def run(self) -> None:
         """Check all subscriptions until cancelled."""
@@ -88,8 +90,8 @@ class Watchdog:
 
     async def _check(self, subscription: QueueSubscription) -> None:
         received, now = subscription.received, self._clock()
-        has_room = subscription.unsettled < subscription.prefetch
-        seen, ask = look(now, received, has_room, self._seen.get(subscription), self._limit_s)
+        has_capacity = subscription.unsettled < subscription.prefetch
+        seen, ask = check_silence(now, received, has_capacity, self._seen.get(subscription), self._limit_s)
         self._seen[subscription] = seen
         if not ask:
             return
@@ -99,7 +101,7 @@ class Watchdog:
             return  # the queue or the connection is unavailable, which says nothing about the consumer
         if subscription.received != received or subscription not in self._intake.active:
             return
-        self._seen[subscription], stalled = answered(self._clock(), ready, seen)
+        self._seen[subscription], stalled = check_depth(self._clock(), ready, seen)
         if stalled:
             silent_s, at = self._clock() - seen.since, datetime.now(UTC)
             self._emit(

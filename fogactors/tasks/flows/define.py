@@ -186,7 +186,7 @@ class Plan:
     def __init__(self, flow: Flow[Any], *, is_trial: bool = False) -> None:
         self.returns: Any = Any
         self._flow = flow
-        self._is_trial = is_trial
+        self._is_dry_run = is_trial
         self._steps = itertools.count(1)
         self._gathers = itertools.count(-1, -1)
         self._inside: list[Flow[Any]] = []
@@ -224,7 +224,7 @@ class Plan:
             raise FlowDefinitionError(f"{flow.name} is inside of {MAX_DEPTH} other gathers; make the flow flatter")
         self._inside.append(flow)
         number, members, types = next(self._gathers), 0, dict[Any, str]()
-        for member in flow.known if self._is_trial else flow.read():
+        for member in flow.known if self._is_dry_run else flow.read():
             own = f"{number}:{members}"
             types |= (yield from self._part(member, before, own, own if flow.returns_errors else error_slot)).types
             members += 1
@@ -240,14 +240,14 @@ class Plan:
 def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
     """Return the parameter that gets the result before a step, if any. Raises `FlowDefinitionError`."""
     task = step.task
-    taker = step.open[0] if step.open and before.node != START else None
+    receiver = step.open[0] if step.open and before.node != START else None
     for name in step.open:
-        if name != taker and task.parameters[name].is_required:
-            how = "call" if taker is None else "partial"
+        if name != receiver and task.parameters[name].is_required:
+            how = "call" if receiver is None else "partial"
             raise FlowDefinitionError(f"step {task.name} has no argument {name!r}; give it with .{how}({name}=...)")
-    if taker is None:
+    if receiver is None:
         return None
-    declared = wanted = task.parameters[taker].type
+    declared = wanted = task.parameters[receiver].type
     if (item := paged_type(declared)) is not None:
         if before.node > START or task.mode != "async":
             raise FlowDefinitionError(f"step {task.name}: only an async task after a gather takes Results; take a list")
@@ -256,6 +256,6 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
         if not fits(given, wanted):
             raise FlowDefinitionError(
                 f"{source} returns {type_name(given)}, but the next step {task.name} takes "
-                f"{taker}: {type_name(declared)}; change one of them"
+                f"{receiver}: {type_name(declared)}; change one of them"
             )
-    return taker
+    return receiver

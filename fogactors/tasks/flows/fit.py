@@ -19,7 +19,7 @@ Schema = dict[str, Any]
 def fits(given: Any, wanted: Any) -> bool:
     """Return whether values of the type `given` can be decoded as the type `wanted`."""
     try:
-        (gives, wants), named = msgspec.json.schema_components(
+        (sources, wants), named = msgspec.json.schema_components(
             (given, wanted), schema_hook=_custom, ref_template="{name}"
         )
     except Exception:  # a type without a schema, by an error of msgspec or of pydantic
@@ -34,27 +34,27 @@ def fits(given: Any, wanted: Any) -> bool:
             return choices(named.get(schema["$ref"]))
         return [choice for each in schema["anyOf"] for choice in choices(each)] if "anyOf" in schema else [schema]
 
-    def all_fit(gives: Any, wants: Any) -> bool:
-        return all(any(one_fits(give, want) for want in choices(wants)) for give in choices(gives))
+    def all_fit(sources: Any, wants: Any) -> bool:
+        return all(any(one_fits(source, want) for want in choices(wants)) for source in choices(sources))
 
-    def one_fits(give: Schema, want: Schema) -> bool:
-        kinds = give.get("type"), want.get("type")
+    def one_fits(source: Schema, want: Schema) -> bool:
+        kinds = source.get("type"), want.get("type")
         if None in kinds or kinds == ("integer", "number") or want.get("format") == "decimal":
             return True
-        pair = id(give), id(want)
+        pair = id(source), id(want)
         if pair not in compared:
             compared[pair] = True  # a type may contain itself
-            compared[pair] = kinds[0] == kinds[1] and parts_fit(give, want)
+            compared[pair] = kinds[0] == kinds[1] and parts_fit(source, want)
         return compared[pair]
 
-    def parts_fit(give: Schema, want: Schema) -> bool:
-        fields, wanted_fields = give.get("properties"), want.get("properties", {})
+    def parts_fit(source: Schema, want: Schema) -> bool:
+        fields, wanted_fields = source.get("properties"), want.get("properties", {})
         if fields is None:
-            return all(all_fit(give.get(part), want.get(part)) for part in ("items", "additionalProperties"))
+            return all(all_fit(source.get(part), want.get(part)) for part in ("items", "additionalProperties"))
         has_required = all(name in fields for name in want.get("required", ()))
         return has_required and all(all_fit(field, wanted_fields.get(name)) for name, field in fields.items())
 
-    return given == wanted or all_fit(gives, wants)
+    return given == wanted or all_fit(sources, wants)
 
 
 _ANY: Schema = {}

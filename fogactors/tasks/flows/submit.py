@@ -63,8 +63,8 @@ class Submission(Generic[R]):
         self._plan = Plan(flow)
         self._draft = draft
         self._advancer = advancer
-        self._has_begun = False
-        self._has_ended = False
+        self._has_started = False
+        self._is_finished = False
 
     async def run(self, batch_size: int = PAGE) -> None:
         """Submit the whole flow. Raises what `Flow.submit` raises."""
@@ -85,7 +85,7 @@ class Submission(Generic[R]):
             size += len(node.task)
             if len(batch) == batch_size or size >= PAGE_BYTES or time.monotonic() > until:
                 yield batch
-                if self._has_ended:
+                if self._is_finished:
                     return
                 batch, size, until = list[Node](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
         if batch:
@@ -94,8 +94,8 @@ class Submission(Generic[R]):
     async def add(self, batch: list[Node]) -> None:
         """Store a batch, and publish the steps that are ready. Raises `StoreError`."""
         advancer, head = self._advancer, self._head
-        is_first, self._has_begun = not self._has_begun, True
-        self._has_ended = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)
+        is_first, self._has_started = not self._has_started, True
+        self._is_finished = not await advancer.store.flows.add(head, batch, advancer.timings.flow_abandoned_s)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
@@ -103,7 +103,7 @@ class Submission(Generic[R]):
     async def abort(self, error: BaseException) -> None:
         """End the flow as failed. If the store is unavailable, the flow fails later as abandoned."""
         advancer = self._advancer
-        if self._has_begun:
+        if self._has_started:
             with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):
                 failure = failure_of(self._head, error_info(error), advancer.now())
                 await advancer.store.record(failure, ttl_s=advancer.result_ttl_s)

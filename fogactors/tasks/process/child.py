@@ -49,15 +49,15 @@ _DESCRIPTORS: Final = 65_536
 
 def main() -> None:
     """Run tasks until the parent closes the pipe."""
-    _die_with(int(sys.argv[1]))
-    _die_first()
+    _exit_with_parent(int(sys.argv[1]))
+    _raise_oom_score()
     # A handler instead of SIG_IGN, which programs that a task starts would inherit.
     signal.signal(signal.SIGINT, _ignore)
     pipe_in, pipe_out = _take_pipes()
     while (command := _receive(pipe_in)) is not None:
-        answer = _answer(command)
+        reply = _handle(command)
         try:
-            frame = encode(answer)
+            frame = encode(reply)
         except (ValueError, MemoryError) as error:  # the result is too large, but the task has succeeded
             frame = encode(Done(note=error_info(error).message))
         _send(pipe_out, frame)
@@ -66,7 +66,7 @@ def main() -> None:
 # -- the process ------------------------------------------------------------------------------------------------------
 
 
-def _die_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """Ask the kernel to kill this process when its parent ends.
 
     For the kernel the parent is the thread that started this process: that of the event loop. On other systems than
@@ -80,7 +80,7 @@ def _die_with(parent: int) -> None:
         os._exit(1)
 
 
-def _die_first() -> None:
+def _raise_oom_score() -> None:
     """Tell the kernel to kill this process first when memory runs out, before the executor or a broker.
 
     Only one task is lost then, and it is delivered again. The score is the highest one, because a broker may use half
@@ -143,7 +143,7 @@ def _send(fd: int, frame: bytes) -> None:
 # -- the tasks --------------------------------------------------------------------------------------------------------
 
 
-def _answer(command: Command) -> Reply:
+def _handle(command: Command) -> Reply:
     match command:
         case RunTask():
             return _run(command)
@@ -176,9 +176,9 @@ def _run(job: RunTask) -> Outcome:
         try:
             args, kwargs = definition.fill(job.args, job.about)
         except TaskArgumentError:
-            if (why := definition.mismatch(job.args)) is None:
+            if (reason := definition.mismatch(job.args)) is None:
                 raise
-            return Mismatched(why)
+            return Mismatched(reason)
         with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
             returned = definition.fn(*args, **kwargs)
             if inspect.iscoroutine(returned):  # a plain decorator around an async function

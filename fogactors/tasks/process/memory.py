@@ -79,37 +79,37 @@ class ProcessTree:
 class MemoryWatch:
     """The memory limit of one job of the task `name`, in MiB for the whole family."""
 
-    def __init__(self, family: ProcessTree, name: str, limit_mb: float, timings: Timings) -> None:
+    def __init__(self, tree: ProcessTree, name: str, limit_mb: float, timings: Timings) -> None:
         self._min_s, self._max_s = timings.memory_check_min_s, timings.memory_check_max_s
-        self._family = family
+        self._tree = tree
         self._name = name
         self._limit_mb = limit_mb
-        self._before_mb = family.resident_mb()
+        self._before_mb = tree.resident_mb()
         self.pause_s = self._pause_s(self._before_mb)
         """How long to wait for the job before the next check."""
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Check the limit. Kills the family and raises `MemoryLimitExceeded` if it is exceeded."""
-        self._family.search()
-        resident_mb = self._family.resident_mb()
+        self._tree.search()
+        resident_mb = self._tree.resident_mb()
         self.pause_s = self._pause_s(resident_mb)
         if resident_mb <= self._limit_mb:
             return
-        began = time.perf_counter()
-        took_mb = await anyio.to_thread.run_sync(self._family.proportional_mb, abandon_on_cancel=True)
-        self.pause_s = max(self._min_s, (time.perf_counter() - began) / _DIVIDE_SHARE)
-        if took_mb > self._limit_mb:
-            self._family.kill()
-            raise MemoryLimitExceeded(self._text(took_mb))
+        started_at = time.perf_counter()
+        used_mb = await anyio.to_thread.run_sync(self._tree.proportional_mb, abandon_on_cancel=True)
+        self.pause_s = max(self._min_s, (time.perf_counter() - started_at) / _DIVIDE_SHARE)
+        if used_mb > self._limit_mb:
+            self._tree.kill()
+            raise MemoryLimitExceeded(self._text(used_mb))
 
     def _pause_s(self, resident_mb: float) -> float:
         return min(self._max_s, max(self._min_s, (self._limit_mb - resident_mb) / _FILL_MB_S))
 
-    def _text(self, took_mb: float) -> str:
-        others = len(self._family) - 1
+    def _text(self, used_mb: float) -> str:
+        others = len(self._tree) - 1
         started = f" with the {others} it started" if others > 0 else ""
         return (
-            f"the worker process of task {self._name}{started} took {took_mb:.0f} MiB, more than its limit of "
+            f"the worker process of task {self._name}{started} took {used_mb:.0f} MiB, more than its limit of "
             f"{self._limit_mb:g} MiB ({self._before_mb:.0f} MiB of it before the task began); let the task take less, "
             "or give it a larger memory_mb"
         )

@@ -20,7 +20,7 @@ S = TypeVar("S", bound=Schedule | None)
 
 PAGE: Final = 1000
 """Ids in one answer of the store."""
-TRIES: Final = 50
+MAX_ATTEMPTS: Final = 50
 """How often a change is computed again because another client has written first."""
 
 
@@ -183,7 +183,7 @@ class ScheduleClient:
             change: takes a copy of it and the time, and returns its next state; `None` stands for no schedule. It is
                 called again if another client has written first.
         """
-        for _ in range(TRIES):
+        for _ in range(MAX_ATTEMPTS):
             old, now = await self._store.schedules.get(schedule_id), await self.now()
             new = await change(copy(old), now)
             if new == old:

@@ -120,7 +120,7 @@ def define(schedule: Schedule | None, schedule_id: str, definition: Definition, 
     return schedule
 
 
-def end_run(schedule: Schedule, run: Run, state: TaskState | Literal["unknown"]) -> None:
+def finish_run(schedule: Schedule, run: Run, state: TaskState | Literal["unknown"]) -> None:
     """Note the end of the last run."""
     schedule.last = replace(run, state=state)
     confirm(schedule, (run.due,))
@@ -177,12 +177,12 @@ def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> li
     schedule.next_due = next_due(timing, now)
     if not _is_missed(first, now):
         return due_since(timing, first, now, ON_TIME_S + 1)[0]
-    most, within_s = {
+    max_count, within_s = {
         "once": (1, max(timing.missed_within_s, ON_TIME_S)),
         "all": (timing.missed_max, math.inf),
         "skip": (1, ON_TIME_S),
     }[timing.missed]
-    latest, total = due_since(timing, first, now, most)
+    latest, total = due_since(timing, first, now, max_count)
     kept = [due for due in latest if (now - due).total_seconds() <= within_s]
     schedule.missed += total - len(kept)
     events.append(RunsMissed(schedule=schedule.id, since=first.isoformat(), dropped=total - len(kept), kept=len(kept)))
@@ -201,12 +201,12 @@ def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events:
     elif timing.overlap == "replace":
         schedule.waiting = offered[-1:]
         if running is not None:
-            end_run(schedule, running, "cancelled")
+            finish_run(schedule, running, "cancelled")
             schedule.replaced = running.task_id
             events.append(RunReplaced(schedule=schedule.id, task_id=running.task_id))
     else:
-        places = (running is None) + (timing.overlap == "queue")
-        schedule.waiting = offered[: max(places, len(schedule.waiting))]
+        slots = (running is None) + (timing.overlap == "queue")
+        schedule.waiting = offered[: max(slots, len(schedule.waiting))]
     return len(offered) - len(schedule.waiting)
 
 

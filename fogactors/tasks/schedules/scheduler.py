@@ -44,7 +44,7 @@ POLL_S: Final = 1.0
 """How often the store is asked for schedules that others have changed."""
 CONFIRM: Final = DECLARATION / 4
 """How often a worker confirms its definitions."""
-AT_ONCE: Final = 8
+CONCURRENCY: Final = 8
 """Schedules that one worker advances at the same time."""
 GRACE_S: Final = 1.0
 """How long the start and the stop of a worker wait for the scheduler."""
@@ -81,7 +81,7 @@ class Scheduler:
         self._confirmed: datetime | None = None
         self._watching_since: datetime | None = None
 
-    def note_outage(self) -> None:
+    def reset_timeouts(self) -> None:
         """Restart the timeouts for other workers and for runs, which could not show any life during an outage."""
         self._watching_since = None
 
@@ -91,21 +91,21 @@ class Scheduler:
             for schedule_id in sorted(self._unstored):
                 await self._advance(schedule_id, await self.client.now(), may_claim=False)
 
-    async def tick(self, ended: Collection[str] = ()) -> float:
+    async def tick(self, finished: Collection[str] = ()) -> float:
         """Advance the schedules that are due, and return the seconds until the next tick. Errors become log events.
 
         Args:
-            ended: more schedules to look at, because one of their runs has ended.
+            finished: more schedules to look at, because one of their runs has ended.
         """
         try:
             now = await self.client.now()
             upcoming = await self.store.schedules.upcoming(self.service, now.timestamp() + POLL_S, PAGE)
         except StoreError as error:
-            self.note_outage()
+            self.reset_timeouts()
             self._report(f"{self.service}/*", error)
             return POLL_S
         self._report(f"{self.service}/*", None)
-        due = {*ended, *self._unstored, *(each for wake, each in upcoming if wake <= now.timestamp())}
+        due = {*finished, *self._unstored, *(each for wake, each in upcoming if wake <= now.timestamp())}
         if self._confirmed is None or abs(now - self._confirmed) >= CONFIRM:
             self._confirmed = now
             due.update(self.declared)
@@ -124,7 +124,7 @@ class Scheduler:
                     self._report(schedule_id, error)
 
         async with anyio.create_task_group() as group:
-            for _ in range(min(AT_ONCE, len(todo))):
+            for _ in range(min(CONCURRENCY, len(todo))):
                 group.start_soon(work)
         await self.submitter.write_history()
         after = (await self.client.now()).timestamp()
@@ -197,12 +197,12 @@ class Scheduler:
             return
         waited_s = (now - max(run.submitted, since)).total_seconds()
         if (result := await self.store.result(run.task_id)) is not None:
-            rules.end_run(schedule, run, result.state)
+            rules.finish_run(schedule, run, result.state)
         elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
             # The wait begins anew, or runs would pile up in the queue and all start when it is resumed.
             schedule.last = replace(run, submitted=now)
         elif not schedule.outbox and waited_s > rules.longest_run_s(schedule.definition, self.time_limit_s):
-            rules.end_run(schedule, run, "unknown")
+            rules.finish_run(schedule, run, "unknown")
             events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
 
     async def _is_queue_paused(self, task: Template) -> bool:
@@ -257,19 +257,19 @@ class SchedulerActor(Actor[Any]):
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._prefix = f"{scheduler.service}/"
-        self._ended: set[str] = set()
+        self._finished: set[str] = set()
         self._woken = anyio.Event()
 
     async def on_start(self) -> None:
-        self._scheduler.note_outage()
+        self._scheduler.reset_timeouts()
         with anyio.move_on_after(GRACE_S):  # so that the schedules exist when the worker says that it is up
             await self._scheduler.declare()
 
     async def run(self) -> None:
-        unsubscribe = self.ctx.system.events.subscribe(self._on_task_ended, lambda kind: kind is TaskFinished)
+        unsubscribe = self.ctx.system.events.subscribe(self._on_task_finished, lambda kind: kind is TaskFinished)
         try:
             async with anyio.create_task_group() as group:
-                group.start_soon(self._keep_ticking)
+                group.start_soon(self._tick_forever)
                 await self.ctx.wait_stop()
                 self._woken.set()
                 group.cancel_scope.deadline = anyio.current_time() + GRACE_S
@@ -277,15 +277,15 @@ class SchedulerActor(Actor[Any]):
             unsubscribe()
         raise StopRequested
 
-    async def _keep_ticking(self) -> None:
+    async def _tick_forever(self) -> None:
         # The ends of the last runs are noted even at a stop: their results may expire before a worker starts again.
-        while self._ended or not self.ctx.stop_requested:
-            ended, self._ended, self._woken = self._ended, set(), anyio.Event()
-            wait_s = await self._scheduler.tick(ended)
+        while self._finished or not self.ctx.stop_requested:
+            finished, self._finished, self._woken = self._finished, set(), anyio.Event()
+            wait_s = await self._scheduler.tick(finished)
             with anyio.move_on_after(0 if self.ctx.stop_requested else wait_s):
                 await self._woken.wait()
 
-    def _on_task_ended(self, event: Any) -> None:
+    def _on_task_finished(self, event: Any) -> None:
         if event.task_id.startswith(self._prefix):
-            self._ended.add(event.task_id.rpartition("/")[0])
+            self._finished.add(event.task_id.rpartition("/")[0])
             self._woken.set()

@@ -62,7 +62,7 @@ def make_timing(cron: str, options: TimingOptions) -> Timing:
         timing = convert({"cron": " ".join(cron.split()), **given}, Timing)
         every_s = round(sum(convert(amount, float) * unit_s for amount, unit_s in interval), 6)
     except ValidationError as error:
-        raise ScheduleError(_wrong_policy(given) or f"an option has the wrong type: {error}") from None
+        raise ScheduleError(_policy_error(given) or f"an option has the wrong type: {error}") from None
     if not 0 < timing.missed_within_s <= LONGEST_S:
         raise ScheduleError(f"missed_within_s must be above 0 and at most a year, not {timing.missed_within_s:g}")
     if not 1 <= timing.missed_max <= MISSED_LIMIT:
@@ -76,7 +76,7 @@ def make_timing(cron: str, options: TimingOptions) -> Timing:
     return replace(timing, every_s=int(every_s))
 
 
-def _wrong_policy(given: dict[str, Any]) -> str:
+def _policy_error(given: dict[str, Any]) -> str:
     for option, known in (("overlap", get_args(Overlap)), ("missed", get_args(Missed))):
         if option in given and given[option] not in known:
             return f"{option} must be one of {', '.join(known)}, not {given[option]!r}"
@@ -115,18 +115,18 @@ def next_due(timing: Timing, after: datetime) -> datetime:
         raise ScheduleError(f"the cron line {timing.cron!r} never fires; check its day, month and weekday") from None
 
 
-def due_since(timing: Timing, first: datetime, now: datetime, most: int) -> tuple[list[datetime], int]:
-    """Return the latest `most` due times from `first` up to `now`, and how many there are in all."""
+def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) -> tuple[list[datetime], int]:
+    """Return the latest `max_count` due times from `first` up to `now`, and how many there are in all."""
 
     def up_to_now(after: datetime) -> Iterator[datetime]:
         return takewhile(lambda due: due <= now, due_times(timing, after))
 
     # The window grows backwards, so that the cost does not depend on the length of an outage.
     start, window, latest = now, timedelta(minutes=1), deque[datetime]()
-    while start > first and len(latest) < most:
+    while start > first and len(latest) < max_count:
         start, window = max(first, now - window), 2 * window
-        latest = deque(up_to_now(start), most)
-    if len(latest) < most:
+        latest = deque(up_to_now(start), max_count)
+    if len(latest) < max_count:
         return [first, *latest], 1 + len(latest)
     if timing.every_s:
         return list(latest), 1 + int(now.timestamp() // timing.every_s - first.timestamp() // timing.every_s)

@@ -14,8 +14,8 @@ from fogactors.bus.amqp.frames import (
     BODY,
     HEADER,
     METHOD,
+    FrameError,
     FrameReader,
-    NotAmqp,
     ack_frame,
     body_frames,
     publish_frames,
@@ -157,7 +157,7 @@ def test_pamqp_reads_an_ack(multiple: bool):
     ids=["http", "other AMQP", "a TLS alert", "a frame without an end"],
 )
 def test_what_is_no_amqp_is_refused(data: bytes):
-    with pytest.raises(NotAmqp):
+    with pytest.raises(FrameError):
         list(FrameReader().feed(data))
 
 

@@ -148,7 +148,7 @@ def test_a_slow_stream_reader_continues_at_the_first_remaining_message():
 async def test_refuse_counts_down(name):
     async with client(queue()) as (broker, bus):
         assert isinstance(broker.faults, Faults)
-        broker.faults.refuse(name, times=2)
+        broker.faults.reject(name, times=2)
         message = Message(b"1")
         for _ in range(2):
             with pytest.raises(QueueFull) as caught:

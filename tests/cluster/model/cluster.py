@@ -71,7 +71,7 @@ class Node(NamedTuple):
     alive: bool = True
     server: int = 0
     joins: int = -1
-    came_up: bool = False
+    has_started: bool = False
     failed: bool = False
     planned: tuple[str, int] | None = None
     volume: Volume = BLANK
@@ -99,7 +99,7 @@ Step = tuple[str, "Cluster"]
 def healthy() -> State:
     """Return three members that run, with a queue on each."""
     volume = Volume(incarnation=1, metadata=Metadata(1, 7, 1, True, (1, 1, 1)), queue=Queue(7, 1, False))
-    a, b, c = (Node(server=2, came_up=True, volume=volume) for i in NODES)
+    a, b, c = (Node(server=2, has_started=True, volume=volume) for i in NODES)
     return State((a, b, c), master=0, incarnations=(1, 1, 1), declared=True)
 
 
@@ -113,7 +113,7 @@ class _Mutable:
             self.alive,
             self.server,
             self.joins,
-            self.came_up,
+            self.has_started,
             self.failed,
             self.planned,
             self.volume,
@@ -121,10 +121,10 @@ class _Mutable:
         ) = node
 
     def stop(self, *, failed: bool = False) -> None:
-        self.server, self.joins, self.came_up, self.failed = 0, -1, False, failed
+        self.server, self.joins, self.has_started, self.failed = 0, -1, False, failed
 
     def start(self, *, joins: int = -1) -> None:
-        self.server, self.joins, self.came_up, self.failed = 1, joins, False, False
+        self.server, self.joins, self.has_started, self.failed = 1, joins, False, False
 
     def write(self, **fields: Any) -> None:
         self.volume = self.volume._replace(**fields)
@@ -275,7 +275,7 @@ class Cluster:
                 n.alive,
                 n.server,
                 n.joins,
-                n.came_up,
+                n.has_started,
                 n.failed,
                 n.planned,
                 normal(i, n.volume) or BLANK,
@@ -312,7 +312,7 @@ class Cluster:
         n, redis = self.nodes[i], self.has_redis(i)
         members = running = 0
         server: Any = ("stopped", "starting", "starting")[n.server]
-        failed = n.failed if n.server == 0 else not n.came_up
+        failed = n.failed if n.server == 0 else not n.has_started
         if n.server == 2 and self.answers(i):
             server, failed = "up", False
             members, running = self.metadata(i).members, self.running(i)
@@ -363,7 +363,7 @@ class Cluster:
             self.answers(other) and self.running(other) >> i & 1 and SETS[self.metadata(other).members] == view.members
         ):
             return False
-        n.came_up = True
+        n.has_started = True
         known = max(self.incarnations[i] if self.has_redis(i) else 0, self.metadata(i).incarnations[i])
         if known > n.volume.incarnation or n.volume.incarnation == 0:
             n.write(incarnation=known + 1)
@@ -465,7 +465,7 @@ def _view(
         peers=tuple(
             Peer(
                 name=NAMES[j],
-                reach=how,
+                reachability=how,
                 members=SETS[m],
                 running=SETS[r],
                 blank=says == j,
@@ -518,14 +518,14 @@ def _look_and_decide(s: Cluster, i: int) -> str | None:
     kind = type(action).__name__
     if kind in DESTRUCTIVE:
         n.planned = (kind, NAMES.index(getattr(action, "peer", name)))
-        return f"{name} plans {kind} ({getattr(action, 'why', '')})"
+        return f"{name} plans {kind} ({getattr(action, 'reason', '')})"
     if kind == "Start":
         if s.has_redis(i):
             s.says[i] = -1
         n.start(joins=n.volume.joining if n.volume.metadata is None else -1)
         return f"{name} starts with its data"
-    if view.server == "up" and kind in ("Wait", "Refuse"):
-        n.came_up = True
+    if view.server == "up" and kind in ("Wait", "Block"):
+        n.has_started = True
     if kind == "Ready" and not s.settle(i, view):
         return None
     return f"{name}: {kind}"
@@ -534,7 +534,7 @@ def _look_and_decide(s: Cluster, i: int) -> str | None:
 def _broker_steps(state: State, pauses: bool) -> Iterator[Step]:
     for i, n in enumerate(state.nodes):
         s = Cluster(state, pauses=pauses)
-        paused = n.server == 2 and not n.came_up and not s.answers(i)
+        paused = n.server == 2 and not n.has_started and not s.answers(i)
         if not n.alive or n.planned is not None or not (n.server == 1 or paused):
             continue
         peer = n.joins
@@ -561,7 +561,7 @@ def _broker_steps(state: State, pauses: bool) -> Iterator[Step]:
 def _client_steps(state: State, pauses: bool) -> Iterator[Step]:
     """A queue is declared once, and one message is published to it; replicas that lag receive it at any time."""
     seen = Cluster(state, pauses=pauses)
-    serving = [i for i, n in enumerate(state.nodes) if n.came_up and seen.answers(i) and seen.has_majority(i)]
+    serving = [i for i, n in enumerate(state.nodes) if n.has_started and seen.answers(i) and seen.has_majority(i)]
     if not state.declared:
         for i in serving[:1]:
             s = Cluster(state, pauses=pauses)
@@ -690,7 +690,7 @@ def violation(state: State, *, pauses: bool) -> str | None:
     return None
 
 
-def is_whole(state: State) -> bool:
+def is_complete(state: State) -> bool:
     """Return whether all three are settled in one cluster, and nothing is wrong around them."""
     return (
         state.cut < 0
@@ -698,7 +698,7 @@ def is_whole(state: State) -> bool:
         and len({n.volume.metadata.cluster if n.volume.metadata else 0 for n in state.nodes}) == 1
         and all(
             n.server == 2
-            and n.came_up
+            and n.has_started
             and n.planned is None
             and n.volume.metadata is not None
             and n.volume.metadata.members == 7

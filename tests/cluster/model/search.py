@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from typing import Any, Final
 
-from fogactors.cluster.plan import Refuse
+from fogactors.cluster.plan import Block
 from tests.cluster.model.cluster import (
     NODES,
     Metadata,
@@ -17,7 +17,7 @@ from tests.cluster.model.cluster import (
     Volume,
     decisions,
     faults,
-    is_whole,
+    is_complete,
     steps,
     violation,
 )
@@ -85,11 +85,11 @@ def explore(start: State, kinds: tuple[str, ...], count: int, *, pauses: bool = 
                     if new:
                         level.append(to)
     found.states = len(states)
-    whole = _can_reach([at for at, state in enumerate(states) if is_whole(state)], back, len(states))
+    whole = _can_reach([at for at, state in enumerate(states) if is_complete(state)], back, len(states))
     told: list[int] = []
     for at, good in enumerate(whole):
         if not good:
-            reasons = [each.why for each in decisions(states[at], pauses=pauses) if isinstance(each, Refuse)]
+            reasons = [each.reason for each in decisions(states[at], pauses=pauses) if isinstance(each, Block)]
             told += [at] if reasons else []
             for why in reasons:
                 found.people.setdefault(why, trace(at))

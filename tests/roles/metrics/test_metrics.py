@@ -97,7 +97,7 @@ async def test_a_report_says_what_the_node_and_its_process_do():
         ("heavy", 0, 1024),
     ]
     assert (report.tiers[0].cpu_used, report.tiers[0].memory_used_mb) == (0.125, 128)
-    assert (totals(report).started, totals(report).ended) == (1, {})
+    assert (totals(report).started, totals(report).finished) == (1, {})
     assert not report.process.stopped
 
 
@@ -108,8 +108,8 @@ async def test_the_last_report_has_all_that_happened():
         assert (await (await system.submit(fails)).outcome(5)).state == "failed"
         await system.recorder.wait_for(DeadLetterStored)
         last = await last_of(system)
-    assert totals(last).ended == {"succeeded": 3}
-    assert totals(last, priority="high").ended == {"failed": 1}
+    assert totals(last).finished == {"succeeded": 3}
+    assert totals(last, priority="high").finished == {"failed": 1}
     assert sum(totals(last).wait.counts) == sum(totals(last).run.counts) == 3
     assert last.process.dead_letters == {"failed": 1}
     assert last.process.stopped
@@ -144,7 +144,7 @@ async def test_a_broker_that_is_away_is_told_of_once_and_costs_no_count():
         last = await fresh(system)
         assert [event.away for event in system.recorder.of(MetricsLost)] == [True, False]
         assert not [e for e in system.recorder.of(ActorExited) if e.path.startswith("fogactors/metrics")]
-    assert totals(last).ended == {"succeeded": 1}
+    assert totals(last).finished == {"succeeded": 1}
 
 
 async def test_a_reporter_that_is_started_anew_has_forgotten_nothing():
@@ -154,7 +154,7 @@ async def test_a_reporter_that_is_started_anew_has_forgotten_nothing():
         await system.recorder.wait_for(ActorStarted, path="fogactors/metrics/reporter", incarnation=2)
         await (await system.submit(add, 1)).result(5)
         last = await last_of(system)
-    assert totals(last).ended == {"succeeded": 2}
+    assert totals(last).finished == {"succeeded": 2}
 
 
 async def test_that_redis_is_away_is_a_figure():

@@ -130,8 +130,8 @@ def test_what_fits_is_taken(kept):
 
 
 def test_there_is_a_bound_to_how_many_there_can_be(kept, clock):
-    assert all(kept.take(report(id=n)) == "taken" for n in range(reports.MOST))
-    assert kept.take(report(id=reports.MOST)) == "refused"
+    assert all(kept.take(report(id=n)) == "taken" for n in range(reports.MAX_PROCESSES))
+    assert kept.take(report(id=reports.MAX_PROCESSES)) == "refused"
     assert kept.take(report(id=1, seq=2)) == "taken"
     clock.now = 30.0
-    assert kept.take(report(id=reports.MOST)) == "taken"
+    assert kept.take(report(id=reports.MAX_PROCESSES)) == "taken"

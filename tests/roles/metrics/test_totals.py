@@ -45,7 +45,7 @@ def test_tasks_are_counted_by_tier_and_priority():
         fact(TaskFinished, state="succeeded", run_s=0.25),
         fact(TaskFinished, state="succeeded", run_s=0.3),
         fact(TaskRetried, error="x", delay_s=1.0),
-        fact(TaskRequeued, why="paused"),
+        fact(TaskRequeued, reason="paused"),
         fact(WorkerCrashed, error="x"),
         fact(TaskRejected, reason="bad_arguments", error="x"),
         fact(TaskStarted, "heavy", "high", wait_s=-0.1),
@@ -53,9 +53,9 @@ def test_tasks_are_counted_by_tier_and_priority():
     )
     normal, high = made.queue_totals
     assert (normal.tier, normal.priority, normal.started) == ("light", "normal", 2)
-    assert normal.ended == {"succeeded": 2, "failed": 1}
+    assert normal.finished == {"succeeded": 2, "failed": 1}
     assert (normal.retried, normal.requeued, normal.crashed) == (1, 1, 1)
-    assert (high.tier, high.priority, high.started, high.ended) == ("heavy", "high", 1, {})
+    assert (high.tier, high.priority, high.started, high.finished) == ("heavy", "high", 1, {})
     assert made.duplicates == 1
     # Up to and with the bound; what is longer than all stands at the end; clocks that differ make no negative sum.
     assert [normal.wait.counts[3], normal.wait.counts[-1], sum(normal.wait.counts)] == [1, 1, 2]

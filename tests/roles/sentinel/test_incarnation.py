@@ -79,15 +79,15 @@ async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
     async with stage(tmp_path, A, B, C) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
-        here.sentinel.data.begin(4)
+        here.sentinel.data.set_incarnation(4)
         here.registered = {"other", "third"}
         for peer in (B, C):
             here.says(peer, f"{A} {B} {C}", f"{B} {C}")
         await here.sentinel.store.join(incarnation_key(A), "5")
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterBlocked)
-            assert f"older than what {A} ran with last" in refused.why
-            assert here.sentinel.why == refused.why  # what a probe is told
+            assert f"older than what {A} ran with last" in refused.reason
+            assert here.sentinel.reason == refused.reason  # what a probe is told
             assert not any("rabbitmq-server" in call for call in here.calls)
             assert (here.data / "kept").exists()
             await here.sentinel.store.leave(incarnation_key(A), "5")  # people know better
@@ -112,7 +112,7 @@ async def test_an_unavailable_redis_does_not_keep_a_node_with_data_from_starting
     async with stage(tmp_path, A, watch_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
-        here.sentinel.data.begin(4)
+        here.sentinel.data.set_incarnation(4)
         here.says(A, A, A)
         await here.sentinel.store.join(incarnation_key(A), "5")
         silent = here.sentinel.store.members

@@ -41,7 +41,7 @@ async def test_a_blank_node_begins_a_cluster_and_configures_it(tmp_path):
         here.says(A, A, A)
         async with running(here) as recorder:
             planned = await recorder.wait_for(ClusterPlanned, action="Bootstrap")
-            assert "holds the lease" in planned.why
+            assert "holds the lease" in planned.reason
             await recorder.wait_for(ClusterSettled, members=(A,), missing=())
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
         steps = ("import_definitions", "delete_user", "enable_feature_flag")
@@ -158,7 +158,7 @@ async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
             await here.sentinel.store.acquire(blank_lease(peer), peer, 60)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Bootstrap")
-            await recorder.wait_for(ClusterPlanned, why="the node boots with the data that it has")
+            await recorder.wait_for(ClusterPlanned, reason="the node boots with the data that it has")
             assert not recorder.of(ClusterBlocked)
 
 
@@ -198,8 +198,8 @@ async def test_a_wrong_erlang_cookie_is_reported(tmp_path):
         )
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterBlocked)
-            assert f"{B} refuses our Erlang cookie" in refused.why
-            assert here.sentinel.why == refused.why  # what a probe is told
+            assert f"{B} refuses our Erlang cookie" in refused.reason
+            assert here.sentinel.reason == refused.reason  # what a probe is told
 
 
 async def test_a_waiting_blank_node_announces_that_it_is_blank(tmp_path):

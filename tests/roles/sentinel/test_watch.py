@@ -74,8 +74,8 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
             recorder.clear()
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
-            assert "no answer within 0.5 s" in here.sentinel.why  # what a probe is told
-            assert sum("cluster_status" in call for call in here.calls) >= former.SILENT
+            assert "no answer within 0.5 s" in here.sentinel.reason  # what a probe is told
+            assert sum("cluster_status" in call for call in here.calls) >= former.MAX_UNRESPONSIVE
             assert sum("list_vhosts" in call for call in here.calls) == 1
             assert here.sentinel.server.running
             (tmp_path / "hangs").unlink()
@@ -130,7 +130,7 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
             here.store.away = True
-            here.sentinel.tell_changed()  # or it would notice 20 s later
+            here.sentinel.notify_changed()  # or it would notice 20 s later
             await recorder.wait_for(StoreAway, away=True)
             here.store.expire_now("leases")
             here.store.away = False
@@ -143,10 +143,10 @@ async def test_pauses_between_looks_grow_with_the_duration_of_a_status_call(tmp_
         here.says(A, A, A)
         slow = (tmp_path / "tool").read_text().replace("*cluster_status*)", "*cluster_status*) sleep 0.3")
         (tmp_path / "tool").write_text(slow)
-        who_looks = former.Former(here.sentinel)
-        assert who_looks._pace(0.1) == 0.1
+        who_looks = former.ClusterBuilder(here.sentinel)
+        assert who_looks._poll_interval(0.1) == 0.1
         await here.sentinel.server.start()
         await eventually((tmp_path / "up").exists, "the server is up")
         await who_looks._own()
-        assert 0.6 <= who_looks._pace(0.1) <= former.LONGEST_REST_S
-        assert who_looks._pace(20.0) == 20.0
+        assert 0.6 <= who_looks._poll_interval(0.1) <= former.MAX_PAUSE_S
+        assert who_looks._poll_interval(20.0) == 20.0

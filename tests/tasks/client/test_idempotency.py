@@ -189,7 +189,7 @@ async def test_a_refused_confirm_is_repeated_until_it_is_permitted():
         shop = await shops.shop(wrap)
         first = await shop.submit(ORDER_7, "a")  # published, so it is no error
         await eventually(lambda: refusing[0].asked >= 3, "it is tried again")
-        refusing[0].refuses = False
+        refusing[0].pause_reason = False
         await eventually(lambda: shops.store._claims.get(f"{tasks.note.name} order-7").confirmed, "it was told")
         assert (await shop.submit(ORDER_7, "a")).id == first.id
         assert len(await shops.published()) == 1
@@ -227,7 +227,7 @@ async def test_without_the_store_nothing_is_published(condition):
 async def test_a_refused_task_is_published_by_the_next_submit_with_its_id():
     async with Shops() as shops:
         shop = await shops.shop()
-        shops.broker.faults.refuse("tasks.normal")
+        shops.broker.faults.reject("tasks.normal")
         with pytest.raises(QueueFull) as refused:
             await shop.submit(ORDER_7, "a")
         unsent = decode(refused.value.unsent.body, TaskMessage)

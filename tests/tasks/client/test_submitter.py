@@ -167,7 +167,7 @@ async def test_a_task_is_submitted_by_its_name():
 
 async def test_an_unsent_task_can_be_submitted_again_with_its_id():
     async with alone() as it:
-        it.broker.faults.refuse("tasks.normal")
+        it.broker.faults.reject("tasks.normal")
         with pytest.raises(QueueFull) as refused:
             await it.submitter.submit(tasks.note, "x")
         assert decode(refused.value.unsent.body, TaskMessage).id.startswith(it.submitter.id)

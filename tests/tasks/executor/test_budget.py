@@ -147,7 +147,7 @@ def test_requests_are_served_in_order_with_backfilling(case: str) -> None:
             case "~", mb:
                 assert not claimant.take(float(mb)), at
             case "-", mb:
-                claimant.give_back(float(mb))
+                claimant.release(float(mb))
             case _:
                 getattr(claimant, what)()
         assert executors.woken == woken, at
@@ -159,7 +159,7 @@ def test_everything_is_free_after_all_memory_is_given_back() -> None:
     third = 512 / 3
     for _ in range(1000):
         assert light.take(third)
-        light.give_back(third)
+        light.release(third)
     assert executors.budget.free_mb == 512
 
 
@@ -168,7 +168,7 @@ def test_without_a_budget_everything_fits() -> None:
     claimant = budget.claimant(lambda: pytest.fail("woken"))
     assert all(claimant.take(1e9) for _ in range(10))
     assert budget.free_mb == math.inf
-    claimant.give_back(1e9)
+    claimant.release(1e9)
     claimant.close()
 
 
@@ -177,10 +177,10 @@ def test_a_task_larger_than_the_budget_runs_alone() -> None:
     light, heavy = executors.by_name[LIGHT], executors.by_name[HEAVY]
     assert light.take(1)
     assert not heavy.take(1024)
-    light.give_back(1)
+    light.release(1)
     assert heavy.take(1024)
     assert not light.take(1)
-    heavy.give_back(1024)
+    heavy.release(1024)
     assert executors.budget.free_mb == 512
 
 
@@ -201,7 +201,7 @@ def test_memory_may_be_taken_inside_the_wake_callback() -> None:
 
     for name in "abc":
         waiting(name, 50)
-    holder.give_back(100)
+    holder.release(100)
     assert sorted(got) == ["a", "b"]
     assert budget.free_mb == 0
 
@@ -214,7 +214,7 @@ def test_a_claimant_closed_during_a_wake_is_not_woken() -> None:
     second = budget.claimant(lambda: pytest.fail("woken"))
     assert not first.take(10)
     assert not second.take(10)
-    holder.give_back(100)
+    holder.release(100)
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -238,7 +238,7 @@ def test_a_stream_of_small_tasks_does_not_delay_a_large_one(seed: int) -> None:
     def end(now: int) -> None:
         for job in [job for job in running if job[0] <= now]:
             running.remove(job)
-            job[1].give_back(job[2])
+            job[1].release(job[2])
 
     for now in range(200):
         end(now)

@@ -169,7 +169,7 @@ async def test_cancellations_from_commands_do_not_replace_those_from_the_store()
         group.start_soon(known.run)
         await known.wait_loaded()
         group.cancel_scope.cancel()
-    for n in range(cancellations.MOST_TOLD + 2):
+    for n in range(cancellations.MAX_NOTIFIED + 2):
         known.add(f"t{n}")
     assert all(of(f"r{n}", 0) in known for n in range(10))
     assert [of(f"t{n}", 0) in known for n in range(5)] == [False, False, True, True, True]

@@ -35,7 +35,7 @@ async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
         await eventually(lambda: all(tasks.runs[name] for name in "abcd"), "four run")
         async with anyio.create_task_group() as group:
             group.start_soon(system.stop)
-            await system.recorder.wait_for(TaskRequeued, why="draining")
+            await system.recorder.wait_for(TaskRequeued, reason="draining")
             tasks.gate("quick").set()
             await system.recorder.wait_for(TaskFinished, count=2)
             # Neither the room that they left nor the queue is used any more.
@@ -43,7 +43,7 @@ async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
         assert [await handle.result(1) for handle in handles[:2]] == ["a", "b"]
         found = await back_in_its_queue(system)
         assert set(found) == {handle.id for handle in handles[2:]}
-        requeued = {event.task_id: event.why for event in system.recorder.of(TaskRequeued)}
+        requeued = {event.task_id: event.reason for event in system.recorder.of(TaskRequeued)}
         assert requeued == {
             handles[2].id: "it did not finish within the drain",
             handles[3].id: "it did not finish within the drain",
@@ -60,7 +60,7 @@ async def test_a_stop_right_after_the_deliveries_counts_none_of_them():
         system.executor().stop()  # in the same turn of the loop
         for handle in handles:
             assert (await handle.outcome(5)).attempts == 1  # by its next incarnation; a counted delivery would say 2
-        assert {event.why for event in system.recorder.of(TaskRequeued)} == {"draining"}
+        assert {event.reason for event in system.recorder.of(TaskRequeued)} == {"draining"}
 
 
 async def test_a_drain_abandons_threads_and_ends_processes(tmp_path):
@@ -130,7 +130,7 @@ async def test_a_refused_hand_back_loses_no_task():
     async with fog(drain_s=0.05, publish_timeout_s=0.05) as system:
         handle = await system.submit(tasks.hold, "a", "never")
         await system.recorder.wait_for(TaskStarted)
-        system.broker.faults.refuse("retry.1")
+        system.broker.faults.reject("retry.1")
         await system.stop()
         delivery = (await system.peek("tasks.normal"))[0]
         assert (decode(delivery.body, TaskMessage).id, delivery.delivery_count) == (handle.id, 1)

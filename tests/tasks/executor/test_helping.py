@@ -78,7 +78,7 @@ async def test_a_helper_hands_back_tasks_that_it_cannot_start():
         lights = [await system.submit(tasks.note.options(priority=p), p) for p in ("high", "normal", "low")]
         assert (await system.load("heavy")).waiting == 3
         event = await system.recorder.wait_for(TaskRequeued, count=3)
-        assert event.why == "the helper has no room"
+        assert event.reason == "the helper has no room"
         assert 0.15 < anyio.current_time() - began < 3  # help_grace_s is 0.2, a look every 0.05
         await nothing_in_hand_of_lights(system)
         assert helpers(system) == 0
@@ -137,16 +137,16 @@ class FakeBus:
         self.deliver = {}
         self.made = None
         self.cancelled = None
-        self.refuses = False
+        self.pause_reason = False
 
     async def consume(self, queue, on_delivery, *, prefetch, priority, on_lost):
-        if self.refuses:
+        if self.pause_reason:
             raise BusUnavailable("no leader")
         self.deliver[queue] = on_delivery
         self.log.append((queue, prefetch, priority))
         if self.made is not None:
             await self.made.wait()
-        if self.refuses:
+        if self.pause_reason:
             raise BusUnavailable("no leader")
 
         async def cancel():
@@ -250,10 +250,10 @@ async def test_a_replaced_consumer_keeps_its_channel_for_its_deliveries(intake, 
 async def test_a_consumer_stays_if_it_cannot_be_replaced(intake, bus, got):
     await intake.open(intake.own[0])
     bus.deliver["tasks.high_priority.medium"](None)
-    bus.refuses = True
+    bus.pause_reason = True
     await intake.replace(got[0])
     assert intake.active == [got[0]]
-    bus.refuses = False
+    bus.pause_reason = False
     await intake.replace(got[0])
     assert got[0] not in intake.active
     assert len(intake.active) == 1
@@ -267,10 +267,10 @@ async def test_a_consumer_lost_during_its_replacement_is_opened_again(intake, bu
         group.start_soon(intake.replace, got[0])
         await anyio.wait_all_tasks_blocked()
         assert not await intake.drop(got[0])  # the one who replaces it sees to it
-        bus.refuses = True
+        bus.pause_reason = True
         bus.made.set()
         await eventually(lambda: len(got) == 2, "that it cannot be had is told")
-        bus.refuses, bus.made = False, None
+        bus.pause_reason, bus.made = False, None
     assert [each.source for each in intake.active] == [intake.own[0]]
 
 
@@ -282,10 +282,10 @@ async def test_cancel_all_also_ends_a_consumer_being_replaced(intake, bus, got):
         group.start_soon(intake.replace, got[0])
         await anyio.wait_all_tasks_blocked()
         await intake.cancel_all()
-        bus.refuses = True
+        bus.pause_reason = True
         bus.made.set()
     assert not intake.active
-    bus.refuses, bus.made = False, None
+    bus.pause_reason, bus.made = False, None
     async with anyio.create_task_group() as group:
         intake.open_own(group)
     assert [each.source for each in intake.active] == intake.own
@@ -309,7 +309,7 @@ async def test_a_channel_is_closed_only_after_the_broker_confirmed_the_cancel(in
 async def test_an_open_queue_is_not_subscribed_twice(intake, bus):
     async with anyio.create_task_group() as group:
         intake.open_own(group)
-        group.start_soon(intake.keep_trying, intake.own[0])
+        group.start_soon(intake.open_with_retry, intake.own[0])
     assert [each.source for each in intake.active] == intake.own
 
 

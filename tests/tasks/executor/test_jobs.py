@@ -57,7 +57,7 @@ def test_tasks_may_start_while_a_time_limit_is_over_on_uvloop():
             await asyncio.sleep(0)
         with anyio.fail_after(5):
             await asyncio.wait(jobs)
-        assert all(map(limits.is_over, jobs))
+        assert all(map(limits.is_expired, jobs))
         limits.close()
 
     uvloop.run(start_while_a_limit_is_over())
@@ -71,8 +71,8 @@ async def test_only_a_job_over_its_time_limit_is_cancelled():
     limits.start(short, 0.01)
     with anyio.fail_after(5):
         await asyncio.wait((short,))
-    assert (limits.is_over(short), limits.is_over(long), long.done()) == (True, False, False)
-    limits.end(short)
-    assert not limits.is_over(short)
+    assert (limits.is_expired(short), limits.is_expired(long), long.done()) == (True, False, False)
+    limits.remove(short)
+    assert not limits.is_expired(short)
     limits.close()
     long.cancel()

@@ -133,7 +133,7 @@ async def test_isolating_a_suspect_hands_back_waiting_tasks_without_an_attempt()
         await publish(system, message(tasks.note, b'{"name": "suspect"}', crashes=2, hops=1), key="high_priority")
         await system.recorder.wait_for(TaskIsolated)
         back = await system.recorder.wait_for(TaskRequeued, count=4)
-        assert "alone" in back.why
+        assert "alone" in back.reason
         tasks.gate("all").set()
         await eventually(lambda: all(tasks.runs[name] == 1 for name in "abcdefgh"), "all have run")
         await system.wait_idle()

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fogactors.tasks.executor.policy import PASSES, Source, Turn, choose, reserve, should_help, sources
+from fogactors.tasks.executor.policy import PASSES, FairnessState, Source, choose, reserve, should_help, sources
 from fogactors.tasks.tiers import Amount, Tier, Tiers
 
 TIERS = Tiers((Tier("light", 0.5, 512, 4), Tier("medium", 0.75, 768, 2), Tier("heavy", 1.0, 1024, 2)))
@@ -18,7 +18,7 @@ SMALL, ALL = Amount(0.1, 1), Amount(1.0, 1024)
 
 def starts(heads, n, *, free=ALL, every=10, turn=None):
     """Return the sources of the next `n` starts while nothing else changes."""
-    turn, chosen = turn or Turn(), []
+    turn, chosen = turn or FairnessState(), []
     for _ in range(n):
         source, turn = choose(free, heads, ORDER, turn, every)
         chosen.append(source)
@@ -65,7 +65,7 @@ def test_every_priority_gets_a_turn_with_the_strongest_guarantee():
 def test_a_large_task_is_passed_a_few_times_and_then_nothing_else_starts():
     heads = {HIGH: ALL, NORMAL: SMALL}
     half = Amount(0.5, 512)
-    turn, chosen = Turn(), []
+    turn, chosen = FairnessState(), []
     for _ in range(PASSES + 3):
         source, turn = choose(half, heads, ORDER, turn, 10)
         chosen.append(source)
@@ -74,7 +74,7 @@ def test_a_large_task_is_passed_a_few_times_and_then_nothing_else_starts():
 
 
 def test_a_guaranteed_turn_does_not_pass_a_blocked_task():
-    turn = Turn({LOW: 50}, {HIGH: PASSES})
+    turn = FairnessState({LOW: 50}, {HIGH: PASSES})
     assert choose(Amount(0.5, 512), {HIGH: ALL, LOW: SMALL}, ORDER, turn, 10)[0] is None
 
 
@@ -84,13 +84,13 @@ def test_helped_tasks_may_pass_a_large_own_task_a_few_times():
 
 
 def test_own_tasks_do_not_wait_for_helped_ones():
-    turn = Turn(passed={Source("light", "high"): PASSES})
+    turn = FairnessState(passed={Source("light", "high"): PASSES})
     assert choose(SMALL, {LOW: SMALL, Source("light", "high"): ALL}, ORDER, turn, 10)[0] == LOW
 
 
 def test_own_starts_do_not_count_as_passing_a_helped_task():
     big, small = Source("light", "high"), Source("light", "low")
-    turn = Turn()
+    turn = FairnessState()
     for _ in range(PASSES * 2):
         source, turn = choose(SMALL, {NORMAL: SMALL, big: ALL}, ORDER, turn, 10)
         assert source == NORMAL
@@ -98,7 +98,7 @@ def test_own_starts_do_not_count_as_passing_a_helped_task():
 
 
 def starts_of(source, heads, free, n):
-    turn, count = Turn(), 0
+    turn, count = FairnessState(), 0
     for _ in range(n):
         chosen, turn = choose(free, heads, ORDER, turn, 10)
         count += chosen == source
@@ -113,7 +113,7 @@ situations = st.lists(st.tuples(amounts, st.dictionaries(st.sampled_from(ORDER),
 
 @given(situations, st.integers(2, 12))
 def test_the_chosen_task_waits_and_fits_and_own_tasks_go_first(situations, every):
-    turn = Turn()
+    turn = FairnessState()
     for free, heads in situations:
         source, turn = choose(free, heads, ORDER, turn, every)
         if source is None:
@@ -125,7 +125,7 @@ def test_the_chosen_task_waits_and_fits_and_own_tasks_go_first(situations, every
 
 @given(situations, st.integers(2, 12))
 def test_a_fitting_task_starts_unless_another_was_passed_too_often(situations, every):
-    turn = Turn()
+    turn = FairnessState()
     for free, heads in situations:
         source, after = choose(free, heads, ORDER, turn, every)
         if source is None and any(map(free.fits, heads.values())):
@@ -148,7 +148,7 @@ def test_every_waiting_source_starts_within_its_guarantee(waiting, every, data):
 @given(st.lists(st.tuples(st.sets(st.sampled_from(OWN)), st.booleans()), max_size=80), st.integers(2, 12))
 def test_a_task_that_does_not_fit_is_passed_a_limited_number_of_times(moments, every):
     """One task is too large for a while; others come and go beside it."""
-    turn, passed = Turn(), 0
+    turn, passed = FairnessState(), 0
     for others, small_helps in moments:
         heads = dict.fromkeys(others - {NORMAL}, SMALL) | {NORMAL: ALL}
         if small_helps:

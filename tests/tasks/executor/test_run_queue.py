@@ -42,7 +42,7 @@ def test_free_and_used_shares_always_add_up_to_the_tier(script):
             queue.pull(queue.is_helped)
         elif running:
             ended = running.pop(which % len(running))
-            queue.ended(ended)
+            queue.finished(ended)
             if what == "abandon":
                 abandoned.append(ended)
             else:
@@ -54,7 +54,7 @@ def test_free_and_used_shares_always_add_up_to_the_tier(script):
         assert abs(queue.free.memory_mb + taken.memory_mb - size.memory_mb) < 1e-6
         assert queue.running == frozenset(running)
     for each in running + abandoned:
-        queue.ended(each)
+        queue.finished(each)
         queue.release(each)
     assert queue.free == size
 
@@ -65,7 +65,7 @@ def test_releasing_a_share_twice_counts_once():
         queue.put(task())
     first, second = queue.start(), queue.start()
     for _ in range(2):
-        queue.ended(first)
+        queue.finished(first)
         queue.release(first)
     assert queue.free == TIERS.get("heavy").size - second.amount
 
@@ -95,22 +95,22 @@ def test_rounding_errors_do_not_change_the_size():
             started.append(queue.start())
         assert None not in started
         for each in started:
-            queue.ended(each)
+            queue.finished(each)
             queue.release(each)
     assert queue.free == TIERS.get("heavy").size
 
 
 def test_there_is_no_room_while_an_own_task_waits_or_nothing_fits():
     queue = RunQueue(TIERS, "heavy", 10)
-    assert queue.has_room
+    assert queue.has_capacity
     queue.put(task(amount=TIERS.get("heavy").size))
-    assert not queue.has_room
+    assert not queue.has_capacity
     started = queue.start()
-    assert not queue.has_room
-    queue.ended(started)
-    assert not queue.has_room
+    assert not queue.has_capacity
+    queue.finished(started)
+    assert not queue.has_capacity
     queue.release(started)
-    assert queue.has_room
+    assert queue.has_capacity
 
 
 def test_helped_since_is_the_arrival_of_the_oldest_helped_task():
@@ -145,7 +145,7 @@ def test_two_executors_share_the_memory_of_a_node_and_neither_starves():
     first = light.start()
     assert heavy.start() is None  # 900 are free, and it wants 950
     assert light.start() is None  # what has come later does not pass the one that waits
-    light.ended(first)
+    light.finished(first)
     light.release(first)
     assert woken == ["heavy"]
     assert heavy.start() is not None
@@ -176,10 +176,10 @@ def test_a_lower_priority_is_held_back_for_an_expected_delivery_but_not_for_ever
     for each in (first, second, third):
         queue.put(each)
     assert queue.start() is None
-    assert queue.held_back_s == 0.5
+    assert queue.deferred_s == 0.5
     queue.put(up := task(high))  # above both: not held back
     assert queue.start() is up
-    assert queue.held_back_s == 0
+    assert queue.deferred_s == 0
     queue.put(middle := task(normal))  # it has come
     assert queue.start() is middle
     # Two others were started before it, so it is its turn whatever is on its way.

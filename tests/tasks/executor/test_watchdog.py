@@ -5,7 +5,7 @@ import pytest
 
 from fogactors.core import ActorExited
 from fogactors.tasks.events import ConsumerStalled, TaskFinished
-from fogactors.tasks.executor.watchdog import Quiet, answered, look
+from fogactors.tasks.executor.watchdog import Silence, check_depth, check_silence
 from fogactors.testing.kit import eventually
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, settled
@@ -14,32 +14,32 @@ LIMIT_S = 10.0
 
 
 @pytest.mark.parametrize(
-    ("now", "received", "has_room", "seen", "remembered", "asks"),
+    ("now", "received", "has_capacity", "seen", "remembered", "asks"),
     [
-        pytest.param(5, 3, True, None, Quiet(3, 5), False, id="seen for the first time"),
-        pytest.param(9, 4, True, Quiet(3, 5), Quiet(4, 9), False, id="something came"),
-        pytest.param(14.9, 3, True, Quiet(3, 5), Quiet(3, 5), False, id="not quiet for long enough"),
-        pytest.param(15, 3, True, Quiet(3, 5), Quiet(3, 5), True, id="quiet for long"),
-        pytest.param(99, 3, False, Quiet(3, 5), Quiet(3, 99), False, id="no room, so nothing is due"),
-        pytest.param(7, 3, True, Quiet(3, 5, suspect=True), Quiet(3, 5, suspect=True), True, id="suspected"),
-        pytest.param(7, 4, True, Quiet(3, 5, suspect=True), Quiet(4, 7), False, id="wrongly suspected"),
+        pytest.param(5, 3, True, None, Silence(3, 5), False, id="seen for the first time"),
+        pytest.param(9, 4, True, Silence(3, 5), Silence(4, 9), False, id="something came"),
+        pytest.param(14.9, 3, True, Silence(3, 5), Silence(3, 5), False, id="not quiet for long enough"),
+        pytest.param(15, 3, True, Silence(3, 5), Silence(3, 5), True, id="quiet for long"),
+        pytest.param(99, 3, False, Silence(3, 5), Silence(3, 99), False, id="no room, so nothing is due"),
+        pytest.param(7, 3, True, Silence(3, 5, suspect=True), Silence(3, 5, suspect=True), True, id="suspected"),
+        pytest.param(7, 4, True, Silence(3, 5, suspect=True), Silence(4, 7), False, id="wrongly suspected"),
     ],
 )
-def test_the_broker_is_asked_after_a_silence(now, received, has_room, seen, remembered, asks):
-    assert look(now, received, has_room, seen, LIMIT_S) == (remembered, asks)
+def test_the_broker_is_asked_after_a_silence(now, received, has_capacity, seen, remembered, asks):
+    assert check_silence(now, received, has_capacity, seen, LIMIT_S) == (remembered, asks)
 
 
 @pytest.mark.parametrize(
     ("ready", "seen", "remembered", "stalled"),
     [
-        pytest.param(0, Quiet(3, 5), Quiet(3, 20), False, id="nothing to deliver"),
-        pytest.param(2, Quiet(3, 5), Quiet(3, 5, suspect=True), False, id="it may be on its way"),
-        pytest.param(2, Quiet(3, 5, suspect=True), Quiet(3, 5, suspect=True), True, id="and it still is not here"),
-        pytest.param(0, Quiet(3, 5, suspect=True), Quiet(3, 20), False, id="somebody else took it"),
+        pytest.param(0, Silence(3, 5), Silence(3, 20), False, id="nothing to deliver"),
+        pytest.param(2, Silence(3, 5), Silence(3, 5, suspect=True), False, id="it may be on its way"),
+        pytest.param(2, Silence(3, 5, suspect=True), Silence(3, 5, suspect=True), True, id="and it still is not here"),
+        pytest.param(0, Silence(3, 5, suspect=True), Silence(3, 20), False, id="somebody else took it"),
     ],
 )
 def test_a_consumer_is_stalled_when_messages_wait_twice_in_a_row(ready, seen, remembered, stalled):
-    assert answered(20, ready, seen) == (remembered, stalled)
+    assert check_depth(20, ready, seen) == (remembered, stalled)
 
 
 def subscriptions(system, queue):

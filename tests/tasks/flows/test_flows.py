@@ -305,7 +305,7 @@ async def test_a_step_that_the_broker_refuses_is_published_again():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_lease_s=0.2)) as fog:
         handle = await chain(hold.call("a"), times).submit()
         await reach("a")
-        fog.broker.faults.refuse("tasks.normal")
+        fog.broker.faults.reject("tasks.normal")
         seen.append("open a")
         await fog.recorder.wait_for(FlowDelayed, flow_id=handle.id)
         assert await handle.result(30) == 2

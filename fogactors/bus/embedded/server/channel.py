@@ -37,7 +37,7 @@ BODY_MAX: Final = 16 * 1024 * 1024
 """Bytes of a message, as RabbitMQ's `max_message_size`."""
 UNLIMITED: Final = 2**31
 """The prefetch of a consumer that states none."""
-AT_ONCE: Final = 100
+DELIVERY_BATCH: Final = 100
 """Deliveries in one turn of the event loop to a consumer that settles nothing."""
 READ_S: Final = 0.002
 """How often to look whether a message has been read from disk."""
@@ -110,23 +110,23 @@ class ServerChannel:
 
     # -- closing
 
-    def fail(self, refused: ProtocolError) -> None:
+    def fail(self, rejected: ProtocolError) -> None:
         """Close the channel with an error, behind the confirms of what it has published. What the client has sent
         meanwhile is ignored."""
         self.close()
         self._is_closing = True
         self.send_confirms()
 
-        def end(_: str) -> None:
+        def terminate(_: str) -> None:
             if self._is_closed:  # by the client, meanwhile
                 return
             self._is_closed = True
-            text = refused.text.encode()[:255].decode(errors="ignore")
-            self.send(commands.Channel.Close(refused.code, text, 0, 0))
+            text = rejected.text.encode()[:255].decode(errors="ignore")
+            self.send(commands.Channel.Close(rejected.code, text, 0, 0))
 
-        self._when_saved(end)
+        self._when_saved(terminate)
 
-    def _end_by_client(self) -> None:
+    def _close_by_client(self) -> None:
         """Confirm that the channel is closed. Its number may be used again, so nothing more may come from this one."""
         self._is_closed = True
         self.send(commands.Channel.CloseOk())
@@ -145,7 +145,7 @@ class ServerChannel:
         for each in (*self._subscriptions,):
             each.stop()
         for each in (*self._subscriptions,):
-            each.end()
+            each.terminate()
         self._subscriptions.clear()
         self._consumers.clear()
 
@@ -167,7 +167,7 @@ class ServerChannel:
             if isinstance(method, commands.Channel.Close) and self._is_closed:  # both close it at the same time
                 self.send(commands.Channel.CloseOk())
             elif isinstance(method, commands.Channel.Close):
-                self._end_by_client()
+                self._close_by_client()
             elif isinstance(method, commands.Channel.CloseOk):
                 self._connection.remove(self._number)
             return None
@@ -215,7 +215,7 @@ class ServerChannel:
         if exchange and self._exchange(exchange).is_internal:
             raise ProtocolError(403, f"ACCESS_REFUSED - cannot publish to internal exchange '{exchange}' in vhost '/'")
         if self._transaction is not None:
-            self._transaction.append(partial(self._publish_again, publishing, header, body))
+            self._transaction.append(partial(self._retry_publish, publishing, header, body))
             return True
         try:
             message = read_message(header, body)
@@ -237,7 +237,7 @@ class ServerChannel:
                 self.send(commands.Basic.Nack(self._published, multiple=False, requeue=False))
         return taken
 
-    def _publish_again(self, publishing: tuple[str, str, bool], header: bytes, body: bytes) -> bool:
+    def _retry_publish(self, publishing: tuple[str, str, bool], header: bytes, body: bytes) -> bool:
         self._publishing, self._header = publishing, header
         return self._publish(body)
 
@@ -248,13 +248,13 @@ class ServerChannel:
             raise ProtocolError(406, "PRECONDITION_FAILED - partial tx completion")
         self._transaction = []
 
-        def answer(error: str) -> None:
+        def reply(error: str) -> None:
             if error:
                 self.fail(ProtocolError(406, f"PRECONDITION_FAILED - the transaction could not be saved: {error}"))
             elif not self._is_closed:
                 self.send(commands.Tx.CommitOk())
 
-        self._when_saved(answer)
+        self._when_saved(reply)
 
     def send_confirms(self) -> None:
         """Confirm all messages until now in one frame, as soon as they are saved."""
@@ -295,7 +295,7 @@ class ServerChannel:
             link,
             name,
             partial(self._deliver, tag, bool(method.no_ack)),
-            prefetch=AT_ONCE if method.no_ack else self._prefetch,
+            prefetch=DELIVERY_BATCH if method.no_ack else self._prefetch,
             priority=int(arguments.get("x-priority", 0)),
             on_lost=on_lost,
             offset=offset,
@@ -319,13 +319,13 @@ class ServerChannel:
         self._last_tag += 1
         if no_ack:
             self._connection.loop.call_soon(
-                self._end_delivery, delivery, Settlement.ACK
+                self._settle_delivery, delivery, Settlement.ACK
             )  # later: its queue changes now
         else:
             self._unsettled[self._last_tag] = delivery
         return self._last_tag
 
-    def _get_again(self, method: commands.Basic.Get) -> None:
+    def _retry_get(self, method: commands.Basic.Get) -> None:
         """Answer when the next message of a long queue is read from disk."""
         if self._is_closing or self._is_closed:
             return
@@ -338,7 +338,7 @@ class ServerChannel:
         name = method.queue or ""
         delivery = self._broker.get(self._connection.link, name)
         if delivery is None and self._broker.queue(name).is_reading:
-            return self._connection.loop.call_later(READ_S, self._get_again, method)
+            return self._connection.loop.call_later(READ_S, self._retry_get, method)
         if delivery is None:
             return self.send(commands.Basic.GetEmpty())
         self._subscriptions.add(delivery.subscription)
@@ -362,15 +362,15 @@ class ServerChannel:
     def _settle_all(self, tags: Iterable[int], outcome: Settlement) -> None:
         for each in tags:
             if (delivery := self._unsettled.pop(each, None)) is not None:
-                self._end_delivery(delivery, outcome)
+                self._settle_delivery(delivery, outcome)
 
-    def _end_delivery(self, delivery: MemoryDelivery, outcome: Settlement) -> None:
+    def _settle_delivery(self, delivery: MemoryDelivery, outcome: Settlement) -> None:
         delivery.settle(outcome)
-        self._forget_ended(delivery.subscription)
+        self._remove_if_closed(delivery.subscription)
 
-    def _forget_ended(self, subscription: MemoryConsumer) -> None:
+    def _remove_if_closed(self, subscription: MemoryConsumer) -> None:
         if not subscription.active and not subscription.has_unsettled:
-            subscription.end()
+            subscription.terminate()
             self._subscriptions.discard(subscription)
 
     # -- the other methods
@@ -388,7 +388,7 @@ class ServerChannel:
             case commands.Basic.Cancel():
                 if (subscription := self._consumers.pop(method.consumer_tag or "", None)) is not None:
                     subscription.stop()
-                    self._forget_ended(subscription)
+                    self._remove_if_closed(subscription)
                 if not method.nowait:
                     self.send(_CancelOk(method.consumer_tag))
             case commands.Basic.Get():
@@ -423,7 +423,7 @@ class ServerChannel:
                     self.send(commands.Confirm.SelectOk())
             case commands.Channel.Close():
                 self.close()
-                self._end_by_client()
+                self._close_by_client()
             case commands.Exchange.Declare():
                 self._declare_exchange(method)
             case commands.Exchange.Delete():

@@ -18,8 +18,8 @@ from fogactors.bus.amqp.frames import (
     HEARTBEAT,
     METHOD,
     PROTOCOL_HEADER,
+    FrameError,
     FrameReader,
-    NotAmqp,
     read_method,
 )
 from fogactors.bus.base import BusStats
@@ -161,10 +161,10 @@ class ServerConnection(asyncio.Protocol):
                         self._on_control(read_method(payload))
                 elif not self._is_closing:
                     self._on_frame(kind, number, payload, used)
-        except NotAmqp as error:
+        except FrameError as error:
             self.fail(501, f"FRAME_ERROR - {error}")
-        except ProtocolError as refused:
-            self.fail(refused.code, refused.text)
+        except ProtocolError as rejected:
+            self.fail(rejected.code, rejected.text)
         except Exception as error:  # a frame that cannot be read ends its connection, and not the broker
             self.fail(502, f"SYNTAX_ERROR - {type(error).__name__}: {error}")
         for channel in used:
@@ -189,10 +189,10 @@ class ServerConnection(asyncio.Protocol):
                 channel.on_header(payload)
             elif kind == BODY:
                 channel.on_body(payload)
-        except ProtocolError as refused:
-            if refused.closes_connection:
+        except ProtocolError as rejected:
+            if rejected.closes_connection:
                 raise
-            channel.fail(refused)
+            channel.fail(rejected)
         return None
 
     def remove(self, number: int) -> None:
@@ -211,9 +211,9 @@ class ServerConnection(asyncio.Protocol):
                 self._open(method.virtual_host)
             case commands.Connection.Close():
                 self.send(0, commands.Connection.CloseOk())
-                self._end()
+                self._close()
             case commands.Connection.CloseOk():
-                self._end()
+                self._close()
             case commands.Connection.UpdateSecret():  # for tokens that expire, which a password does not
                 self.send(0, commands.Connection.UpdateSecretOk())
             case _:
@@ -221,7 +221,7 @@ class ServerConnection(asyncio.Protocol):
 
     def _log_in(self, kind: int, number: int, payload: bytes) -> None:
         if self._is_closing:  # Each connection gets one attempt.
-            self._end()
+            self._close()
             return
         if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
             raise ProtocolError(503, "COMMAND_INVALID - expected 'connection.start-ok'")
@@ -252,22 +252,22 @@ class ServerConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         if self._heartbeat_s:  # aiormq fails if one comes before the answer
-            self._timer = self.loop.call_later(self._heartbeat_s / 2, self._beat)
-        self._watch = self.loop.create_task(self._follow_broker())
+            self._timer = self.loop.call_later(self._heartbeat_s / 2, self._heartbeat_tick)
+        self._watch = self.loop.create_task(self._watch_broker())
         self.send(0, commands.Connection.OpenOk())
 
-    async def _follow_broker(self) -> None:
+    async def _watch_broker(self) -> None:
         """Close the connection when the embedded broker has ended it."""
-        await self.link.ended.wait()
+        await self.link.terminated.wait()
         self.fail(320, f"CONNECTION_FORCED - {self.link.reason}")
 
-    def _beat(self) -> None:
+    def _heartbeat_tick(self) -> None:
         """Send a heartbeat, and give up a client that is silent."""
         if self._silent_ticks >= SILENT_TICKS:
             return self.abort()
         self._silent_ticks += 1
         self.write(HEARTBEAT)
-        self._timer = self.loop.call_later(self._heartbeat_s / 2, self._beat)
+        self._timer = self.loop.call_later(self._heartbeat_s / 2, self._heartbeat_tick)
         return None
 
     # -- writing and closing
@@ -314,7 +314,7 @@ class ServerConnection(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def _end(self) -> None:
+    def _close(self) -> None:
         self._is_closing = True
         self._release()
         self._flush()
