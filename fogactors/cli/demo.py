@@ -91,7 +91,7 @@ async def _demo(
     log_to_stderr("error" if show else "warning", log_format, node=settings.node.name, role="demo")
     if not show:
         Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
-    stopping = Stopping(settings.shutdown.budget_s, events)
+    stopping = Stopping(settings.shutdown.timeout_s, events)
     tiers = tuple(tier.name for tier in settings.tiers)
     embedded = settings.bus.is_embedded
 
@@ -103,7 +103,7 @@ async def _demo(
 
     job = JobRun(ledger, tiers, on_row=on_row)
     # After a stop running tasks get half of the time that the executors' own drain leaves.
-    grace_s = (settings.shutdown.budget_s - settings.executor.drain_s) / 2
+    grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
     async with anyio.create_task_group() as beside:
         beside.start_soon(stopping.watch_signals)
         async with (

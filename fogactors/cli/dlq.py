@@ -354,7 +354,7 @@ async def _dry_run(settings: Settings, chosen: Selection, verb: str, json: bool)
 async def _act(
     settings: Settings, chosen: Selection, verb: str, act: Callable[[Operator], Awaitable[Tally]], json: bool
 ) -> int:
-    stopping = Stopping(settings.shutdown.budget_s)
+    stopping = Stopping(settings.shutdown.timeout_s)
     tally, total = Tally(), await _count(settings, chosen)
     with _progress(total) as (report, on_progress):
         async with (

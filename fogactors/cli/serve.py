@@ -323,7 +323,7 @@ async def _serve(
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
     """Return the seconds that a stop may take. Events and calls drain after the tasks."""
-    return settings.shutdown.budget_s + (
+    return settings.shutdown.timeout_s + (
         DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
     )
 

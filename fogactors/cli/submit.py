@@ -122,7 +122,7 @@ async def _submit(
     events = Events()
     log_to_stderr("warning", settings.log.format, node=settings.node.name, role="submit")
     Log().attach(events)
-    stopping = Stopping(settings.shutdown.budget_s, events)
+    stopping = Stopping(settings.shutdown.timeout_s, events)
     handle: Handle[Any] | None = None
     result: TaskResult | None = None
     # On the embedded bus nobody else would run the task.

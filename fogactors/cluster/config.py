@@ -51,11 +51,11 @@ class ClusterConfig:
     command: tuple[str, ...] = ()
     epmd_port: Annotated[int, Meta(ge=1, le=65_535)] = 4369
     network: str = ""
-    boot_s: Seconds = 300.0
-    watch_s: Seconds = 30.0
+    boot_timeout_s: Seconds = 300.0
+    watch_interval_s: Seconds = 30.0
     lease_s: Seconds = 15.0
     stop_wait_s: Seconds = 150.0
-    stop_s: Seconds = 60.0
+    stop_timeout_s: Seconds = 60.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "node", node_name(self.node or host_name()))
@@ -64,7 +64,7 @@ class ClusterConfig:
     @property
     def stop_budget_s(self) -> float:
         """The longest that a graceful stop may take, with a margin of 30 s."""
-        return self.stop_wait_s + STOP_DRAIN_S + self.stop_s + 30.0
+        return self.stop_wait_s + STOP_DRAIN_S + self.stop_timeout_s + 30.0
 
     @property
     def peers(self) -> tuple[str, ...]:

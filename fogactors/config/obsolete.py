@@ -8,6 +8,12 @@ RENAMED: Final = {
     "coord.result_inline_bytes": "store.result_inline_bytes",
     "coord.idempotency_ttl_s": "store.idempotency_ttl_s",
     "coord.step_ttl_s": "store.step_ttl_s",
+    "tasks.process_start_s": "tasks.process_start_timeout_s",
+    "history.keep_s": "history.retention_s",
+    "cluster.boot_s": "cluster.boot_timeout_s",
+    "cluster.watch_s": "cluster.watch_interval_s",
+    "cluster.stop_s": "cluster.stop_timeout_s",
+    "shutdown.budget_s": "shutdown.timeout_s",
 }
 """The current key for each old key. Both work, in the file and in the environment."""
 

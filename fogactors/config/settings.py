@@ -235,10 +235,10 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
             schedule.timing()
         except ConfigError as error:
             yield (dotted("schedules", schedule.name),), str(error)
-    budget_s, drain_s = settings.shutdown.budget_s, settings.executor.drain_s
-    if budget_s <= drain_s:
-        text = f"{budget_s} is not more than [executor] drain_s = {drain_s}; a drain could not end in time"
-        yield ("shutdown.budget_s", "executor.drain_s"), text
+    timeout_s, drain_s = settings.shutdown.timeout_s, settings.executor.drain_s
+    if timeout_s <= drain_s:
+        text = f"{timeout_s} is not more than [executor] drain_s = {drain_s}; a drain could not end in time"
+        yield ("shutdown.timeout_s", "executor.drain_s"), text
 
 
 def _url_conflicts(settings: Settings) -> Iterator[Conflict]:

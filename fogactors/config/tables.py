@@ -124,7 +124,7 @@ class TasksSettings:
     service: str = ""
     time_limit_s: Seconds = _EXECUTOR.time_limit_s
     recycle_after: Count = RECYCLE_AFTER
-    process_start_s: Seconds = START_TIMEOUT_S
+    process_start_timeout_s: Seconds = START_TIMEOUT_S
     unknown_for_s: Delay = _EXECUTOR.unknown_for_s
     limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = _EXECUTOR.limit_lease_s
 
@@ -269,7 +269,7 @@ class UpSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShutdownSettings:
-    budget_s: Seconds = 30.0
+    timeout_s: Seconds = 30.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

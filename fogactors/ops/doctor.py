@@ -124,7 +124,7 @@ def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
 
 def history_too_large(setup: Installation) -> Iterator[Problem]:
     store, history = setup.snapshot.store, setup.settings.history
-    if history.keep_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
+    if history.retention_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
             f"the history may take {history.max_mb} MiB, and Redis has {store.max_mb:g}",
             "When Redis is full it takes no results.",

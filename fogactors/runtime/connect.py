@@ -151,7 +151,7 @@ def make_submitter(settings: Settings, bus: Bus, store: Store, service: str = ""
         max_body=settings.bus.max_body_bytes,
         idempotency_ttl_s=settings.store.idempotency_ttl_s,
         result_ttl_s=settings.store.result_ttl_s,
-        history=settings.history.keep_s > 0,
+        history=settings.history.retention_s > 0,
     )
 
 

@@ -111,7 +111,7 @@ class Program:
         """
         if settings.bus.is_embedded and not is_reached:
             # There is no other executor that could know a name, and no console that could read a history.
-            tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, keep_s=0.0)
+            tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
             settings = replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
         for finding in overlong(settings, registry):
@@ -258,7 +258,7 @@ def role_context(
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
 
     def make_pool(size: int) -> ProcessPool:
-        return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_s)
+        return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
 
     def serve(reports: Reports) -> MetricsServer:
         from fogactors.observe.metrics import serve_metrics  # only one role has a use for Prometheus' library
@@ -304,6 +304,6 @@ def executor_configs(
         now=store.clock.now,
         routes=service,
         feed=service is None and settings.executor.feed == "each",
-        history=settings.history.keep_s > 0,
+        history=settings.history.retention_s > 0,
         **values,
     )

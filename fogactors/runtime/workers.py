@@ -76,7 +76,7 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
     imports = tuple(word for module in modules for word in ("--import", module))
     roles = [("dlq-reaper", ("run", "dlq-reaper"))]
     roles += [(tier.name, ("run", "tier-executor", "--tier", tier.name, *imports)) for tier in settings.tiers]
-    shutdown_s = settings.shutdown.budget_s + 2.0
+    shutdown_s = settings.shutdown.timeout_s + 2.0
     return SupervisorSpec(
         id="workers",
         exceeded="pause",
@@ -84,7 +84,7 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
         children=tuple(
             ChildSpec(
                 id=name,
-                factory=lambda words=words: CommandActor((*before, *words), env, settings.shutdown.budget_s),
+                factory=lambda words=words: CommandActor((*before, *words), env, settings.shutdown.timeout_s),
                 shutdown_s=shutdown_s,
             )
             for name, words in roles

@@ -654,7 +654,7 @@ class Service:
                 idempotency_ttl_s=settings.store.idempotency_ttl_s,
                 result_ttl_s=settings.store.result_ttl_s,
                 routes=routes,
-                history=settings.history.keep_s > 0 and not is_alone,
+                history=settings.history.retention_s > 0 and not is_alone,
                 max_body=bus.max_body_bytes,
             )
             await stack.enter_async_context(submitter)

@@ -40,7 +40,7 @@ State = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskS
 class HistoryConfig:
     """The keys of `[history]`: how many seconds and MiB the store keeps. With 0 seconds there is no history."""
 
-    keep_s: Delay = KEEP_S
+    retention_s: Delay = KEEP_S
     max_mb: Positive = MAX_MB
 
 

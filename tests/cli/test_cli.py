@@ -227,7 +227,7 @@ def test_a_second_signal_ends_it_at_once(here, tmp_path):
 
 
 def test_a_thread_that_hangs_does_not_hold_the_exit(here, tmp_path, monkeypatch):
-    monkeypatch.setenv("FOGACTORS_SHUTDOWN__BUDGET_S", "1.5")
+    monkeypatch.setenv("FOGACTORS_SHUTDOWN__TIMEOUT_S", "1.5")
     monkeypatch.setenv("FOGACTORS_EXECUTOR__DRAIN_S", "0.2")
     mark = tmp_path / "mark"
     process = start("submit", f"{here}.slow", f"mark={mark}", "seconds=60", "-i", here)

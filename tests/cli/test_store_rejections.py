@@ -64,7 +64,7 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
     tool.write_text(_TOOL.format(node=NODE))
     tool.chmod(0o755)
     cluster = ClusterConfig(
-        nodes=(NODE,), node=NODE, data_dir=str(tmp_path / "data"), command=(str(tool),), lease_s=0.3, stop_s=5.0
+        nodes=(NODE,), node=NODE, data_dir=str(tmp_path / "data"), command=(str(tool),), lease_s=0.3, stop_timeout_s=5.0
     )
     events = Events()
     recorder = EventRecorder(events)

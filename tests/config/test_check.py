@@ -26,13 +26,13 @@ def test_defaults_are_fine():
 @pytest.mark.parametrize(
     ("tables", "level", "key", "says"),
     [
-        ({"shutdown": {"budget_s": 20.0}}, "error", "shutdown.budget_s", "20.0 is not more than .*drain_s = 20.0"),
+        ({"shutdown": {"timeout_s": 20.0}}, "error", "shutdown.timeout_s", "20.0 is not more than .*drain_s = 20.0"),
         ({"tasks": {"time_limit_s": 1740.1}}, "error", "tasks.time_limit_s", "more than 1740, which"),
         ({"heartbeat": {"ttl_s": 59.0}}, "error", "heartbeat.ttl_s", "59.0 is less than twice interval_s = 30.0"),
         ({"heartbeat": {"loop_dead_s": 29.0}}, "error", "heartbeat.loop_dead_s", "29.0 is less than loop_blocked_s"),
         ({"probe": {"port": 9464}, "metrics": {"port": 9464}}, "error", "metrics.port", "9464 is .probe. port as well"),
         ({"store": {"result_ttl_s": 90.0}}, "warning", "store.result_ttl_s", "90.0 is not more than the 90 s"),
-        ({"shutdown": {"budget_s": 27.9}}, "warning", "shutdown.budget_s", "27.9 leaves less than 8 s after .*20"),
+        ({"shutdown": {"timeout_s": 27.9}}, "warning", "shutdown.timeout_s", "27.9 leaves less than 8 s after .*20"),
         ({"bus": {"max_body_bytes": 65_535}}, "warning", "store.result_inline_bytes", "65536 is more than"),
     ],
 )
@@ -45,7 +45,7 @@ def test_found(tables, level, key, says):
 @pytest.mark.parametrize(
     "tables",
     [
-        {"shutdown": {"budget_s": 28.0}},
+        {"shutdown": {"timeout_s": 28.0}},
         {"tasks": {"time_limit_s": 1740.0}},
         {"tasks": {"time_limit_s": 5000.0}, "bus": {"consumer_timeout_s": 5060.0}},
         {"heartbeat": {"ttl_s": 60.0, "loop_dead_s": 30.0}},
@@ -69,7 +69,7 @@ def test_tiers_out_of_order_are_found():
 
 
 def test_errors_come_first():
-    found = check(changed(store={"result_ttl_s": 1.0}, shutdown={"budget_s": 1.0}, tasks={"modules": ("no.such",)}))
+    found = check(changed(store={"result_ttl_s": 1.0}, shutdown={"timeout_s": 1.0}, tasks={"modules": ("no.such",)}))
     assert [each.level for each in found] == ["error", "error", "warning"]
 
 

@@ -27,7 +27,7 @@ WEEK_S = 7 * 86_400
         ("tasks.unknown_for_s", 3600, " {} hour", "service"),
         ("tasks.limit_lease_s", 1, "lease of {} s", "limits"),
         ("metrics.interval_s", 1, "interval_s` ({} s", "metrics"),
-        ("history.keep_s", WEEK_S, " {} week", "console"),
+        ("history.retention_s", WEEK_S, " {} week", "console"),
         ("history.max_mb", 1, " {} MiB", "console"),
         ("console.port", 1, " {} ", "console"),
         ("dlq.retention_s", WEEK_S, " {} week", "dead-letters"),

@@ -68,8 +68,10 @@ def test_check_reports_old_names():
     assert {(each.level, each.key) for each in findings} == {("warning", "coord.step_ttl_s"), ("warning", OLD)}
 
 
-def test_every_alias_refers_to_a_setting():
-    assert set(RENAMED.values()) <= dict(Settings().items()).keys()
+@pytest.mark.parametrize("old", [key for key in RENAMED if key != "coord.url"])
+def test_alias_sets_the_current_key(old):
+    for settings in (read(f"{old} = 123"), read("", {env_name(old): "123"})):
+        assert dict(settings.items())[RENAMED[old]] == 123
 
 
 def test_stack_avoids_names_that_older_images_reject():

@@ -214,7 +214,7 @@ def test_byte_order_mark_is_no_error():
         ),
         (
             "[executor]\ndrain_s = 30",
-            "[shutdown] budget_s: 30.0 is not more than [executor] drain_s = 30.0; a drain could not end in time",
+            "[shutdown] timeout_s: 30.0 is not more than [executor] drain_s = 30.0; a drain could not end in time",
         ),
     ],
 )
@@ -262,7 +262,7 @@ def test_unreadable_file():
         ),
         (
             {"EXECUTOR__DRAIN_S": "40"},
-            "EXECUTOR__DRAIN_S: [shutdown] budget_s: 30.0 is not more than [executor] drain_s = 40.0; "
+            "EXECUTOR__DRAIN_S: [shutdown] timeout_s: 30.0 is not more than [executor] drain_s = 40.0; "
             "a drain could not end in time",
         ),
     ],

@@ -246,7 +246,7 @@ def test_the_settings_of_each_service_are_taken(name, tls, tmp_path, monkeypatch
         assert settings.store.url.startswith(f"{'rediss' if tls else 'redis'}://{login}redis:6379/0")
         assert settings.probe.port == 9101  # that the image's health check asks
     if name in ROLE_OF:
-        assert settings.shutdown.budget_s < float(SERVICES[name]["stop_grace_period"].removesuffix("s"))
+        assert settings.shutdown.timeout_s < float(SERVICES[name]["stop_grace_period"].removesuffix("s"))
     if name in BROKERS:
         assert settings.cluster.node == f"rabbit@{name}"
         assert settings.cluster.nodes == tuple(f"rabbit@{each}" for each in BROKERS)

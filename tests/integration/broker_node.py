@@ -190,7 +190,7 @@ class Node:
             "CLUSTER__COMMAND": str(cluster.folder / "enter"),
             "CLUSTER__EPMD_PORT": str(cluster.epmd_port),
             "CLUSTER__NETWORK": f"{among}/32",
-            "CLUSTER__WATCH_S": "15",
+            "CLUSTER__WATCH_INTERVAL_S": "15",
             "CLUSTER__LEASE_S": "6",
             "HEARTBEAT__INTERVAL_S": "3",
             "HEARTBEAT__TTL_S": "9",

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.services
 def test_an_alarm_is_told_of_and_so_is_its_end_and_the_stop_is_in_order():
     with Brokers.open(version_here()) as brokers:
         node = brokers.nodes[0]
-        node.start(CLUSTER__NODES=node.name, CLUSTER__WATCH_S="1")
+        node.start(CLUSTER__NODES=node.name, CLUSTER__WATCH_INTERVAL_S="1")
         anyio.run(_alarm, brokers)
 
 

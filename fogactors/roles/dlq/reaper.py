@@ -322,7 +322,7 @@ class HistoryKeeper(Actor[None]):
     async def handle(self, message: None) -> None:
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             if self.ctx.now() >= self._limit_at:
-                await self._store.history.limit(self._config.keep_s, self._config.max_mb << 20)
+                await self._store.history.limit(self._config.retention_s, self._config.max_mb << 20)
                 self._limit_at = self.ctx.now() + LIMIT_EVERY_S
             await self._writer.write()
         self.ctx.send_after(self._timings.retry_s, None)

@@ -150,7 +150,7 @@ class ClusterBuilder(SentinelActor):
                     return self._poll_interval(state.timings.cluster_poll_s)
                 # A missing node that boots is about to run: look again soon, so that the cluster knows of it.
                 boots = missing and "up" in (await probe_peers(missing, state.config.epmd_port)).values()
-                return self._poll_interval(state.timings.cluster_poll_s) if boots else state.config.watch_s
+                return self._poll_interval(state.timings.cluster_poll_s) if boots else state.config.watch_interval_s
 
     def _poll_interval(self, rest_s: float) -> float:
         return max(rest_s, min(PAUSE_FACTOR * self._status_s, MAX_PAUSE_S))
@@ -213,11 +213,11 @@ class ClusterBuilder(SentinelActor):
             if state.has_started:
                 return "starting", None, False  # whatever keeps it from answering, we must not end it
             booting_s = time.monotonic() - server.started_at
-            if booting_s > state.config.boot_s:
+            if booting_s > state.config.boot_timeout_s:
                 await server.kill()
                 raise NotFormed(
-                    f"{state.node} did not come up within {state.config.boot_s:g} s; it is started anew. Give it more "
-                    "([cluster] boot_s) if it has that much to recover"
+                    f"{state.node} did not come up within {state.config.boot_timeout_s:g} s and is restarted; "
+                    "increase [cluster] boot_timeout_s if its recovery takes longer"
                 ) from error
             return "starting", None, booting_s > state.timings.slow_boot_s
         finally:

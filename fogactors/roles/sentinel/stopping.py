@@ -37,11 +37,11 @@ class ServerKeeper(SentinelActor):
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        state, stop_s = self._state, self._state.config.stop_s
+        state, stop_timeout_s = self._state, self._state.config.stop_timeout_s
         if exit.kind != "stopped":
             return
-        in_order = await state.server.stop(stop_s)
-        outcome = "in order" if in_order else f"killed: it had not ended after {stop_s:g} s"
+        in_order = await state.server.stop(stop_timeout_s)
+        outcome = "in order" if in_order else f"killed: it had not ended after {stop_timeout_s:g} s"
         self.ctx.emit(ShutdownStep(at=state.now(), broker=state.node, step="server stopped", outcome=outcome))
         if state.stop_lease is not None:
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
@@ -95,7 +95,7 @@ class Stopper(SentinelActor):
     @property
     def _lease_s(self) -> float:
         """Return for how long the lease lives. It must outlast the server's stop, during which nobody renews it."""
-        return self._state.config.stop_s + 30.0
+        return self._state.config.stop_timeout_s + 30.0
 
     async def _renew(self) -> None:
         while self._state.stop_lease is not None:

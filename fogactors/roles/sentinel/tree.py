@@ -83,7 +83,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
         intensity=context.intensity,
         backoff=context.backoff,
         children=(
-            ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_s + 15.0),
+            ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_timeout_s + 15.0),
             ChildSpec(id="former", factory=lambda: ClusterBuilder(state)),
             ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
             ChildSpec(id="leases", factory=lambda: LeaseKeeper(state, context.heartbeat.ttl_s)),

@@ -30,7 +30,7 @@ async def until_known(here: Stage, *numbers: int) -> None:
 
 
 async def test_a_new_cluster_gives_its_node_a_new_incarnation(tmp_path):
-    async with stage(tmp_path, A, watch_s=0.1) as here:
+    async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.says(A, A, A)
         late = 4_102_444_800_000  # of a host whose clock was wrong: ours must be later all the same
         await here.sentinel.store.join(incarnation_key(A), str(late))
@@ -42,7 +42,7 @@ async def test_a_new_cluster_gives_its_node_a_new_incarnation(tmp_path):
 
 
 async def test_a_join_becomes_the_latest_incarnation_once_the_node_is_a_member(tmp_path):
-    async with stage(tmp_path, A, B, C, watch_s=0.1) as here:
+    async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.registered = {"other", "third"}
         for peer in (B, C):
             here.says(peer, f"{B} {C}", f"{B} {C}")
@@ -95,7 +95,7 @@ async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
 
 
 async def test_data_without_an_incarnation_gets_one_when_the_node_settles(tmp_path):
-    async with stage(tmp_path, A, watch_s=0.1) as here:
+    async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         here.says(A, A, A)
@@ -109,7 +109,7 @@ async def test_data_without_an_incarnation_gets_one_when_the_node_settles(tmp_pa
 
 @pytest.mark.parametrize("fault", [StoreUnavailable("away"), StoreRejected("another password")])
 async def test_an_unavailable_redis_does_not_keep_a_node_with_data_from_starting(tmp_path, fault):
-    async with stage(tmp_path, A, watch_s=0.1) as here:
+    async with stage(tmp_path, A, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         here.sentinel.data.set_incarnation(4)

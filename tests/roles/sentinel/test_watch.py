@@ -34,7 +34,7 @@ async def test_a_booting_node_without_peers_reports_a_lost_quorum(tmp_path):
 
 
 async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_path):
-    async with stage(tmp_path, A, B, C, watch_s=0.1) as here:
+    async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         here.registered = {"other", "third"}
@@ -51,7 +51,7 @@ async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_pa
 
 
 async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tmp_path):
-    async with stage(tmp_path, A, B, C, watch_s=0.1, timings=Timings(quorum_retry_s=0.2)) as here:
+    async with stage(tmp_path, A, B, C, watch_interval_s=0.1, timings=Timings(quorum_retry_s=0.2)) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         (tmp_path / "busy").touch()
@@ -67,7 +67,9 @@ async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tm
 
 
 async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
-    async with stage(tmp_path, A, watch_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)) as here:
+    async with stage(
+        tmp_path, A, watch_interval_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)
+    ) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
@@ -85,7 +87,9 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
 
 async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
     """A status call asks every running node, so a node that hangs blocks it for all of them."""
-    async with stage(tmp_path, A, watch_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)) as here:
+    async with stage(
+        tmp_path, A, watch_interval_s=0.1, timings=Timings(cluster_status_s=0.5, cluster_poll_s=0.1)
+    ) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
@@ -98,7 +102,7 @@ async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
 
 @pytest.mark.parametrize("says", ["that it is alone", "nothing, because it pauses"])
 async def test_a_node_without_a_majority_gives_up_the_master_lease(tmp_path, says):
-    async with stage(tmp_path, A, B, C, watch_s=0.1) as here:
+    async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         here.registered = {"other", "third"}
