@@ -15,8 +15,8 @@ from anyio.abc import SocketAttribute, SocketStream
 from fogactors.bus import MemoryBroker
 from fogactors.bus.embedded.registry import register_broker
 from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import BusSettings, Settings, StoreSettings
-from fogactors.config.tables import DEFAULT_USERS, UserSettings
+from fogactors.config.settings import Settings
+from fogactors.config.tables import DEFAULT_USERS, BusSettings, StoreSettings, UserSettings
 from fogactors.core import ActorSystem, Backoff
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.runtime.connect import connect
