@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, cast, get_args
+from typing import Any, Final, cast
 from urllib.parse import quote, urlencode, urlsplit
 
 from fogactors.bus.hosts import parse_hosts
@@ -19,7 +19,6 @@ from fogactors.config.load import dotted, load_tables, override, wrong
 from fogactors.config.tables import ExchangeSettings, QueueSettings, Tables, TlsSettings
 from fogactors.config.topology import Conflict, task_queues, topology_conflicts
 from fogactors.errors import ConfigError
-from fogactors.messages import Reason
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User
 from fogactors.wire.url import MEMORY, with_quoted_login
 
@@ -218,8 +217,8 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
         text = f"{limit_s} is more than {longest:g}, which [bus] consumer_timeout_s = {timeout_s} leaves a task"
         yield ("tasks.time_limit_s", "bus.consumer_timeout_s"), text
     retention_s = settings.dlq.retention_s
-    for reason in get_args(Reason):
-        if (policy := settings.dlq.policy(reason)).retention_s > retention_s:
+    for reason, policy in settings.dlq.policies.items():
+        if policy.retention_s > retention_s:
             text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}; the stream drops them earlier"
             yield (f"dlq.{reason}.retention_s", "dlq.retention_s"), text
     if settings.cluster.network:

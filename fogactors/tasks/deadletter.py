@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, get_args
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -257,6 +257,10 @@ class DlqConfig:
     malformed: DlqPolicy = _KEEP
     rejected: DlqPolicy = _KEEP
     unrecorded: DlqPolicy = _KEEP
+
+    @property
+    def policies(self) -> dict[Reason, DlqPolicy]:
+        return {reason: self.policy(reason) for reason in get_args(Reason)}
 
     def policy(self, reason: Reason) -> DlqPolicy:
         return getattr(self, reason)
