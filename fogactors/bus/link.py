@@ -24,13 +24,19 @@ POLL_S: Final = 1.0
 
 
 class BusBlocked(Struct, frozen=True, kw_only=True):
-    """The broker has an alarm (memory, disk) and takes no messages, or it does again (`blocked` is false)."""
+    """The broker has a memory or disk alarm and is blocking publishers."""
 
     at: datetime
     path: str
-    blocked: bool
 
     level = "warning"
+
+
+class BusUnblocked(Struct, frozen=True, kw_only=True):
+    """The alarm has cleared, or the blocked connection was closed."""
+
+    at: datetime
+    path: str
 
 
 @dataclass(slots=True)
@@ -100,7 +106,8 @@ class BusLink(Actor[Any]):
                 self._emit_blocked(False)
 
     def _emit_blocked(self, blocked: bool) -> None:
-        self.ctx.emit(BusBlocked(at=datetime.now(UTC), path=self.ctx.path, blocked=blocked))
+        event = BusBlocked if blocked else BusUnblocked
+        self.ctx.emit(event(at=datetime.now(UTC), path=self.ctx.path))
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         await close_bus(self._bus)

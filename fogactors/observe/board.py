@@ -22,7 +22,7 @@ from fogactors.observe.stats import Rate
 from fogactors.roles.metrics.totals import Totals
 from fogactors.tasks.event_log import describe
 from fogactors.tasks.events import (
-    ResultUnrecorded,
+    ResultStoreUnavailable,
     TaskDeadLettered,
     TaskFinished,
     TaskRejected,
@@ -87,18 +87,13 @@ def _summary(event: object) -> str:
 
 
 def _is_error(event: object) -> bool:
-    match event:
-        case ActorExited():
-            return event.exit.is_failure
-        case ResultUnrecorded():
-            return event.away
-        case _:
-            return isinstance(event, _ERRORS)
+    return event.exit.is_failure if isinstance(event, ActorExited) else isinstance(event, _ERRORS)
 
 
 _ERRORS: Final = (
     ChildStuck,
     RestartFailed,
+    ResultStoreUnavailable,
     SubscriberFailed,
     SupervisorEscalated,
     SupervisorPaused,

@@ -54,26 +54,39 @@ class LoopBlocked(Struct, frozen=True, kw_only=True):
 
 
 class HeartbeatLost(Struct, frozen=True, kw_only=True):
-    """Heartbeats cannot be written, or can again (`away` is false)."""
+    """Heartbeats cannot be written to the store."""
 
     at: datetime
     node: str
-    away: bool
-    error: str = ""
+    error: str
 
     level = "warning"
 
 
+class HeartbeatRecovered(Struct, frozen=True, kw_only=True):
+    """Heartbeats are being written again."""
+
+    at: datetime
+    node: str
+
+
 class ClockSkewed(Struct, frozen=True, kw_only=True):
-    """This machine's clock is ahead of the store's by `skew_s` seconds (below 0: behind), or is right again (`error` is
-    empty)."""
+    """This machine's clock is `skew_s` seconds ahead of the store's (negative if it is behind)."""
 
     at: datetime
     node: str
     skew_s: float
-    error: str = ""
+    error: str
 
     level = "warning"
+
+
+class ClockSynchronized(Struct, frozen=True, kw_only=True):
+    """This machine's clock agrees with the store's again."""
+
+    at: datetime
+    node: str
+    skew_s: float
 
 
 class _HeartbeatThread:
@@ -148,15 +161,21 @@ class _HeartbeatThread:
             self._written = beat
             if broker := self._context.broker_node():
                 self._writer.broker_beat(broker, ttl_s)
-        except StoreError as away:
-            error = str(away)
+        except StoreError as failure:
+            error = str(failure)
         if bool(error) != self._unavailable:
             self._unavailable = bool(error)
-            self._emit(HeartbeatLost(at=beat.at, node=node, away=self._unavailable, error=error))
+            if error:
+                self._emit(HeartbeatLost(at=beat.at, node=node, error=error))
+            else:
+                self._emit(HeartbeatRecovered(at=beat.at, node=node))
         if (abs(beat.clock_skew_s) >= SKEW_TOLD_S) != self._skewed:
             self._skewed = not self._skewed
-            advice = f"{skew_text(beat.clock_skew_s)}; set it, e.g. by NTP" if self._skewed else ""
-            self._emit(ClockSkewed(at=beat.at, node=node, skew_s=beat.clock_skew_s, error=advice))
+            if self._skewed:
+                advice = f"{skew_text(beat.clock_skew_s)}; set it, e.g. by NTP"
+                self._emit(ClockSkewed(at=beat.at, node=node, skew_s=beat.clock_skew_s, error=advice))
+            else:
+                self._emit(ClockSynchronized(at=beat.at, node=node, skew_s=beat.clock_skew_s))
         return not error
 
     def _check_loop(self, silent_s: float) -> None:

@@ -165,17 +165,19 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-class ResultUnrecorded(WorkerEvent, frozen=True, kw_only=True):
-    """The store is unavailable, so results go to `results.pending`; or it has recovered (`away` is false).
+class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
+    """The store is unavailable, so results go to `results.pending`. `unrecorded` is their total so far."""
 
-    `unrecorded`: how many results of this worker have gone there so far.
-    """
-
-    away: bool
     unrecorded: int = 0
-    error: str = ""
+    error: str
 
     level = "warning"
+
+
+class ResultStoreRecovered(WorkerEvent, frozen=True, kw_only=True):
+    """Results are being stored again. `unrecorded` is the total that this worker sent to `results.pending`."""
+
+    unrecorded: int = 0
 
 
 class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):

@@ -16,8 +16,8 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
-from fogactors.roles.heartbeat import HeartbeatLost
-from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep, StoreAway
+from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
+from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep, StoreLost
 from fogactors.runtime.connect import wait_for_servers
 from fogactors.runtime.program import Program
 from fogactors.testing import EventRecorder
@@ -72,12 +72,12 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
         async with Program.start(settings(redis, cluster=cluster), ("node-sentinel",), events=events):
             await recorder.wait_for(BrokerStarted, broker=NODE)
             await recorder.wait_for(ClusterSettled, members=(NODE,))
-            lost = await recorder.wait_for(HeartbeatLost, away=True)
+            lost = await recorder.wait_for(HeartbeatLost)
             assert "Redis refuses: invalid username-password pair" in lost.error
-            away = await recorder.wait_for(StoreAway, away=True)
+            away = await recorder.wait_for(StoreLost)
             assert "Redis refuses: invalid username-password pair" in away.error
             redis.answer = takes
-            await recorder.wait_for(HeartbeatLost, away=False)
+            await recorder.wait_for(HeartbeatRecovered)
         assert recorder.of(ShutdownStep)[-1].outcome == "in order"
 
 

@@ -142,5 +142,5 @@ async def test_when_redis_dies_under_load_every_confirmed_task_has_its_end(fog, 
         lost = await without_end(fog, set(load.confirmed))
         when = sorted(round(load.confirmed[each] - killed, 2) for each in lost)
         assert not lost, f"{len(lost)} of {len(load.confirmed)}, confirmed {when[0]} to {when[-1]} s from its death"
-        assert executor.logged("ResultUnrecorded")[0]["away"], "nothing was recorded while it was away"
+        assert executor.logged("ResultStoreUnavailable"), "nothing was recorded while it was away"
         assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]

@@ -51,7 +51,7 @@ async def test_down_at_boot_is_no_reason_not_to_start(fog):
         reaper = await fog.role("dlq-reaper")
         executor = await fog.executor()
         submit = fog.start_submit("add", "a=40", "b=2")
-        await executor.line("ResultUnrecorded")
+        await executor.line("ResultStoreUnavailable")
         await server.restart()
         done = await submit.wait()
         assert (done.code, done.out) == (0, "42\n")
@@ -92,9 +92,9 @@ async def test_away_under_load(fog, tmp_path, how):
             ids = dict.fromkeys((handle.id for handle in handles), 1)
             await eventually(lambda: len(feed) == len(ids), "every notice")
             assert (feed, lines(trace)) == (ids, len(ids)), "once each"
-        await eventually(lambda: len(executor.logged("ResultUnrecorded")) == 2, "that it is over")
-        told = [(each["level"], each["away"]) for each in executor.logged("ResultUnrecorded")]
-        assert told == [("warning", True), ("warning", False)]
+        await eventually(lambda: executor.logged("ResultStoreRecovered"), "that it is over")
+        events = [(each["level"], each["event"]) for each in executor.log if each["event"].startswith("ResultStore")]
+        assert events == [("warning", "ResultStoreUnavailable"), ("info", "ResultStoreRecovered")]
         assert (await executor.stop()).code == 0
         assert not executor.logged("ActorExited")
 
@@ -125,11 +125,11 @@ async def test_stopped_for_long_under_load_and_an_executor_dies_meanwhile(fog, t
         # Nothing was blocked: what came in a second was gone in the next, but for the time without an executor.
         assert max(late[: len(late) // 2 - 1]) <= 2 * per_s
         (first, second), in_hand = executors, 3 * 5
-        assert [each["away"] for each in first.logged("ResultUnrecorded")] == [True]
-        await eventually(
-            lambda: [each["away"] for each in second.logged("ResultUnrecorded")] == [True, False], "it is over"
-        )
-        assert second.logged("ResultUnrecorded")[-1]["unrecorded"] >= len(handles) // 8, "counted"
+        assert len(first.logged("ResultStoreUnavailable")) == 1
+        assert not first.logged("ResultStoreRecovered")
+        await eventually(lambda: second.logged("ResultStoreRecovered"), "it is over")
+        assert len(second.logged("ResultStoreUnavailable")) == 1
+        assert second.logged("ResultStoreRecovered")[-1]["unrecorded"] >= len(handles) // 8, "counted"
         # The store could not say what had run already, so what the dead executor had in hand may have run twice; those
         # of which it had told the end as well are counted.
         twice = lines(trace) - 1 - len(handles)
@@ -240,7 +240,7 @@ async def test_no_result_is_lost_while_redis_refuses_writes_under_load(fog, trou
                 results = [await handle.outcome(DEADLINE_S) for handle in handles]
                 assert {each.state for each in results} == {"succeeded"}
                 await eventually(lambda: redis_is() == "ok", f"it is ready again, and not: {redis_is()}")
-                assert executor.logged("ResultUnrecorded"), "all results could be recorded"
+                assert executor.logged("ResultStoreUnavailable"), "all results could be recorded"
                 assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
 
 
@@ -255,7 +255,7 @@ async def test_a_permission_that_is_taken_away_is_no_task_s_fault(fog):
             executor = await fog.executor(STORE__URL=url)
             admin.execute_command("ACL", "SETUSER", name, "-@write", "-@scripting")
             submit = fog.start_submit("add", "a=1")
-            told = await executor.line("ResultUnrecorded")
+            told = await executor.line("ResultStoreUnavailable")
             assert "Redis refuses" in told
             admin.execute_command("ACL", "SETUSER", name, *everything)
             assert (await submit.wait()).out == "2\n"

@@ -9,7 +9,8 @@ from fogactors.core import ActorExited, ActorStarted, Events, Exit, MailboxOverf
 from fogactors.observe.board import RECENT, Board
 from fogactors.observe.stats import ACCURACY, Rate, Sketch
 from fogactors.tasks.events import (
-    ResultUnrecorded,
+    ResultStoreRecovered,
+    ResultStoreUnavailable,
     TaskDeadLettered,
     TaskFinished,
     TaskStarted,
@@ -66,9 +67,8 @@ def test_actors(board):
 
 
 def test_store_outage_is_an_error_but_recovery_is_not(board):
-    away = ResultUnrecorded(at=AT, worker="n/light", away=True, error="silent")
-    board.count(away)
-    board.count(replace(away, away=False))
+    board.count(ResultStoreUnavailable(at=AT, worker="n/light", error="silent"))
+    board.count(ResultStoreRecovered(at=AT, worker="n/light"))
     assert [text.partition(" ")[2] for _, text in board.recent] == ["n/light: silent"]
 
 

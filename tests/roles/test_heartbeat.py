@@ -11,7 +11,7 @@ from msgspec import Raw
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.role_config import HeartbeatConfig
-from fogactors.roles.heartbeat import ClockSkewed, HeartbeatLost, LoopBlocked
+from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
@@ -226,13 +226,13 @@ async def test_an_unavailable_store_and_its_recovery_are_reported_once_each():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
         system.store.away = True
-        event = await system.recorder.wait_for(HeartbeatLost, away=True)
+        event = await system.recorder.wait_for(HeartbeatLost)
         assert "cannot be reached" in event.error
         count = len(watched.beats)
         system.store.away = False
-        await system.recorder.wait_for(HeartbeatLost, away=False)
+        await system.recorder.wait_for(HeartbeatRecovered)
         await eventually(lambda: len(watched.beats) > count + 2, "it beats again")
-        assert [event.away for event in system.recorder.of(HeartbeatLost)] == [True, False]
+        assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1
 
 
 async def test_a_wrong_clock_and_its_correction_are_reported_once_each():
@@ -244,8 +244,8 @@ async def test_a_wrong_clock_and_its_correction_are_reported_once_each():
         assert event.error == "this machine's clock is 3600 s ahead of the store's; set it, e.g. by NTP"
         await eventually(lambda: watched.beats[-1].clock_skew_s == event.skew_s, "its beats say so too")
         clock.measured(time.time(), clock.steady())
-        await system.recorder.wait_for(ClockSkewed, error="")
-        assert len(system.recorder.of(ClockSkewed)) == 2
+        await system.recorder.wait_for(ClockSynchronized)
+        assert len(system.recorder.of(ClockSkewed)) == len(system.recorder.of(ClockSynchronized)) == 1
 
 
 async def test_a_failed_heartbeat_is_repeated_before_the_next_interval():
@@ -256,8 +256,8 @@ async def test_a_failed_heartbeat_is_repeated_before_the_next_interval():
 async def test_several_failed_heartbeats_are_reported_as_one_loss():
     async with fog(roles=("heartbeat",)) as (system, watched):
         watched.fail = [StoreUnavailable(f"{n}") for n in range(4)]
-        await system.recorder.wait_for(HeartbeatLost, away=False)
-        assert [event.away for event in system.recorder.of(HeartbeatLost)] == [True, False]
+        await system.recorder.wait_for(HeartbeatRecovered)
+        assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1
 
 
 async def test_a_crashed_heartbeat_thread_is_replaced():

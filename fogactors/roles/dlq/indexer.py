@@ -47,15 +47,21 @@ class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
     level = "warning"
 
 
-class LetterIndexAway(Struct, frozen=True, kw_only=True):
-    """The index is unavailable, or has recovered (`away` is false). Dead letters are stored in the stream meanwhile."""
+class DeadLetterIndexUnavailable(Struct, frozen=True, kw_only=True):
+    """The index is unavailable. Dead letters are still stored in the stream."""
 
     at: datetime
     worker: str
-    away: bool
-    error: str = ""
+    error: str
 
     level = "warning"
+
+
+class DeadLetterIndexRecovered(Struct, frozen=True, kw_only=True):
+    """The index is available again."""
+
+    at: datetime
+    worker: str
 
 
 class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
@@ -108,7 +114,9 @@ class DLQIndexer(Actor[Step]):
             try:
                 await message()
             except StoreError as error:
-                self._emit_away(away=True, error=str(error))
+                if not self._unavailable:
+                    self._unavailable = True
+                    self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
 
     def _post(self, step: Step) -> None:
         with suppress(ActorError):  # by the mailbox, because a ref would reach the next incarnation
@@ -249,13 +257,10 @@ class DLQIndexer(Actor[Step]):
     async def _call_store(self, call: Awaitable[T]) -> T:
         """Wait for the index's answer. Raises `StoreError`."""
         result = await within(self._timings.index_timeout_s, call)
-        self._emit_away(away=False)
+        if self._unavailable:
+            self._unavailable = False
+            self.ctx.emit(DeadLetterIndexRecovered(at=self._now(), worker=self._worker))
         return result
-
-    def _emit_away(self, *, away: bool, error: str = "") -> None:
-        if away != self._unavailable:
-            self._unavailable = away
-            self.ctx.emit(LetterIndexAway(at=self._now(), worker=self._worker, away=away, error=error))
 
     def _emit_reset(self, position: int | None) -> None:
         self.ctx.emit(DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, was=self._position))

@@ -39,14 +39,20 @@ CLOSE_S: Final = 0.5
 
 
 class MetricsLost(Struct, frozen=True, kw_only=True):
-    """Reports cannot be sent, or can again (`away` is false)."""
+    """Metric reports cannot be published."""
 
     at: datetime
     node: str
-    away: bool
-    error: str = ""
+    error: str
 
     level = "warning"
+
+
+class MetricsRecovered(Struct, frozen=True, kw_only=True):
+    """Metric reports are being published again."""
+
+    at: datetime
+    node: str
 
 
 class Reporter(Actor[Any]):
@@ -135,7 +141,10 @@ class Reporter(Actor[Any]):
             error = str(lost)
         if bool(error) != self._unavailable:
             self._unavailable = bool(error)
-            self.ctx.emit(MetricsLost(at=report.at, node=self._node, away=self._unavailable, error=error))
+            if error:
+                self.ctx.emit(MetricsLost(at=report.at, node=self._node, error=error))
+            else:
+                self.ctx.emit(MetricsRecovered(at=report.at, node=self._node))
 
     async def _depths(self) -> dict[str, int]:
         depths: dict[str, int] = {}

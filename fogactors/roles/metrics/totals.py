@@ -14,12 +14,13 @@ from typing import Final
 
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.messages import PRIORITIES, ClusterCondition, Histogram, Priority, ProcessTotals, QueueTotals, Reason
-from fogactors.roles.heartbeat import HeartbeatLost, LoopBlocked
+from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
-    ResultUnrecorded,
+    ResultStoreRecovered,
+    ResultStoreUnavailable,
     TaskEvent,
     TaskFinished,
     TaskRejected,
@@ -111,10 +112,14 @@ class Totals:
                 self.dead_letters[event.reason] += 1
             case DuplicateResult():
                 self.duplicates += 1
-            case ResultUnrecorded():
-                (self.store_unavailable.add if event.away else self.store_unavailable.discard)(event.worker)
+            case ResultStoreUnavailable():
+                self.store_unavailable.add(event.worker)
+            case ResultStoreRecovered():
+                self.store_unavailable.discard(event.worker)
             case HeartbeatLost():  # a process without tasks to record notices only here that the store is unavailable
-                (self.store_unavailable.add if event.away else self.store_unavailable.discard)(_HEARTBEAT)
+                self.store_unavailable.add(_HEARTBEAT)
+            case HeartbeatRecovered():
+                self.store_unavailable.discard(_HEARTBEAT)
             case LoopBlocked():
                 self.loop_blocks += 1
             case RunsMissed():

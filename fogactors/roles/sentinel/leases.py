@@ -12,7 +12,7 @@ import anyio
 
 from fogactors.core import Exit
 from fogactors.errors import LeaseLost, StoreError
-from fogactors.roles.sentinel.state import SentinelActor, SentinelState, StoreAway
+from fogactors.roles.sentinel.state import SentinelActor, SentinelState, StoreLost, StoreRecovered
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
 STORE_S: Final = 5.0
@@ -45,11 +45,14 @@ class LeaseKeeper(SentinelActor):
                 await self._renew()
         except LeaseLost:
             self._drop()
-        except (StoreError, TimeoutError) as away:
-            error = str(away) or "no answer in time"
+        except (StoreError, TimeoutError) as failure:
+            error = str(failure) or "no answer in time"
         if bool(error) != self._unavailable:
             self._unavailable = bool(error)
-            self.ctx.emit(StoreAway(at=state.now(), broker=state.node, away=self._unavailable, error=error))
+            if error:
+                self.ctx.emit(StoreLost(at=state.now(), broker=state.node, error=error))
+            else:
+                self.ctx.emit(StoreRecovered(at=state.now(), broker=state.node))
         rest_s = state.config.lease_s / 3
         return min(rest_s, RETRY_S) if self._unavailable else rest_s
 

@@ -105,13 +105,16 @@ class ClusterChanged(_NodeEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-class StoreAway(_NodeEvent, frozen=True, kw_only=True):
-    """Redis is unavailable for cluster coordination, or has recovered (`away` is false). The broker runs on."""
+class StoreLost(_NodeEvent, frozen=True, kw_only=True):
+    """Redis is unavailable for cluster coordination. The broker keeps running."""
 
-    away: bool
-    error: str = ""
+    error: str
 
     level = "warning"
+
+
+class StoreRecovered(_NodeEvent, frozen=True, kw_only=True):
+    """Redis is available for cluster coordination again."""
 
 
 @dataclass(slots=True)

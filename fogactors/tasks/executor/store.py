@@ -15,7 +15,7 @@ from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.clock import Clock
 from fogactors.store.types import AttemptStart, Recorded, Store
-from fogactors.tasks.events import ResultUnrecorded
+from fogactors.tasks.events import ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.timings import Timings
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
@@ -27,7 +27,7 @@ T = TypeVar("T")
 class GuardedStore:
     """The store, as one executor uses it.
 
-    It emits a `ResultUnrecorded` when the store becomes unavailable, and another one when it has recovered.
+    It emits a `ResultStoreUnavailable` when the store becomes unavailable, and another one when it has recovered.
 
     Attributes:
         unrecorded: results that were published to `results.pending` instead. The `Settler` counts them.
@@ -119,4 +119,7 @@ class GuardedStore:
 
     def _report(self, error: str) -> None:
         at, count = self._now(), self.unrecorded
-        self._emit(ResultUnrecorded(at=at, worker=self._worker, away=bool(error), unrecorded=count, error=error))
+        if error:
+            self._emit(ResultStoreUnavailable(at=at, worker=self._worker, unrecorded=count, error=error))
+        else:
+            self._emit(ResultStoreRecovered(at=at, worker=self._worker, unrecorded=count))

@@ -7,7 +7,7 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.bus.link import BusBlocked, link_spec
+from fogactors.bus.link import BusBlocked, BusUnblocked, link_spec
 from fogactors.core import ActorSystem, Backoff
 from fogactors.errors import BusUnavailable
 from tests.bus.amqp.support import each_fails, failing, far, quiet
@@ -20,9 +20,11 @@ pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on(rabbit: RabbitMQ, n: Names):
     async with far(rabbit, n) as it:
-        inbox, events = Inbox(), list[BusBlocked]()
+        inbox, events = Inbox(), []
         system = ActorSystem()
-        system.events.subscribe(lambda event: events.append(event) if isinstance(event, BusBlocked) else None)
+        system.events.subscribe(
+            lambda event: events.append(event) if isinstance(event, BusBlocked | BusUnblocked) else None
+        )
         await send(it.bus, n, *(b"before",) * 5)
         await it.bus.consume(n("q"), inbox, prefetch=1)
         async with system:
@@ -40,7 +42,7 @@ async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on
                 assert not any("it may still arrive" in text for text, _ in outcomes)  # they were not sent
                 for _ in range(5):
                     await (await inbox.one()).ack()
-                await eventually(lambda: [event.blocked for event in events] == [True])
+                await eventually(lambda: [type(event) for event in events] == [BusBlocked])
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(send, it.bus, n, b"patient")
                     await anyio.wait_all_tasks_blocked()
@@ -48,7 +50,7 @@ async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on
             finally:
                 await rabbit.ctl("set_vm_memory_high_watermark", "absolute", "1GiB")
             assert not it.bus.is_blocked
-            await eventually(lambda: [event.blocked for event in events] == [True, False])
+            await eventually(lambda: [type(event) for event in events] == [BusBlocked, BusUnblocked])
             assert events[0].path == "link"
             arrived = []
             for _ in range(4):

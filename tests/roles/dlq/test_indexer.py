@@ -8,7 +8,13 @@ import pytest
 from fogactors.bus import Message
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.messages import DeadLetter, DeadLetterUpdate
-from fogactors.roles.dlq.indexer import PREFETCH, DeadLetterIndexReset, DeadLetterRecordSkipped, LetterIndexAway
+from fogactors.roles.dlq.indexer import (
+    PREFETCH,
+    DeadLetterIndexRecovered,
+    DeadLetterIndexReset,
+    DeadLetterIndexUnavailable,
+    DeadLetterRecordSkipped,
+)
 from fogactors.store import MemoryStore
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
@@ -159,15 +165,18 @@ async def test_without_the_store_letters_are_stored_and_indexed_later(how):
 
     async with reaper(wrap_store=Letters, timings=timings(index_timeout_s=0.05)) as system:
         system.store.away = how == "away"
-        away = await system.recorder.wait_for(LetterIndexAway)
-        assert away.away
+        away = await system.recorder.wait_for(DeadLetterIndexUnavailable)
         assert away.error
         await park(system, *(letter(f"a-{n}") for n in range(5)), exchange=DLX)
         await eventually(lambda: system.ready(DLQ_STREAM) == 5, "parked all the same")
         system.store.away = switch["hangs"] = False
         await indexed(system, 4)
         assert len(table(system)) == 5
-        assert [event.away for event in system.recorder.of(LetterIndexAway)] == [True, False]
+        assert (
+            len(system.recorder.of(DeadLetterIndexUnavailable))
+            == len(system.recorder.of(DeadLetterIndexRecovered))
+            == 1
+        )
         assert not system.recorder.of(ActorExited)
 
 
@@ -177,7 +186,7 @@ async def test_no_more_records_are_read_while_a_batch_cannot_be_applied():
         await indexed(system, 0)
         system.store.away = True
         await park(system, *(letter(f"b-{n}") for n in range(3 * PREFETCH)))
-        await system.recorder.wait_for(LetterIndexAway, away=True)
+        await system.recorder.wait_for(DeadLetterIndexUnavailable)
         assert system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH
         system.store.away = False
         await indexed(system, 3 * PREFETCH)

@@ -16,10 +16,10 @@ from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.errors import StartFailed
 from fogactors.messages import PRIORITIES, NodeMetrics
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
-from fogactors.roles.heartbeat import HeartbeatLost
-from fogactors.roles.metrics.reporter import MetricsLost
+from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
+from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected
-from fogactors.tasks.events import DeadLetterStored, ResultUnrecorded
+from fogactors.tasks.events import DeadLetterStored, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
@@ -126,10 +126,10 @@ async def test_a_process_without_tasks_reports_that_redis_is_away():
     heartbeat = HeartbeatConfig(interval_s=0.05, ttl_s=1.0)
     async with fog(("heartbeat", "dlq-reaper"), heartbeat=heartbeat) as system:
         system.store.away = True
-        await system.recorder.wait_for(HeartbeatLost, away=True)
+        await system.recorder.wait_for(HeartbeatLost)
         assert (await fresh(system)).process.store_unavailable
         system.store.away = False
-        await system.recorder.wait_for(HeartbeatLost, away=False)
+        await system.recorder.wait_for(HeartbeatRecovered)
         assert not (await fresh(system)).process.store_unavailable
 
 
@@ -137,12 +137,12 @@ async def test_a_broker_that_is_away_is_told_of_once_and_costs_no_count():
     async with fog(("tier-executor",)) as system:
         await (await system.submit(add, 1)).result(5)
         system.broker.faults.down("closed on Sundays")
-        lost = await system.recorder.wait_for(MetricsLost, away=True)
+        lost = await system.recorder.wait_for(MetricsLost)
         assert "closed on Sundays" in lost.error
         system.broker.faults.up()
-        await system.recorder.wait_for(MetricsLost, away=False)
+        await system.recorder.wait_for(MetricsRecovered)
         last = await fresh(system)
-        assert [event.away for event in system.recorder.of(MetricsLost)] == [True, False]
+        assert len(system.recorder.of(MetricsLost)) == len(system.recorder.of(MetricsRecovered)) == 1
         assert not [e for e in system.recorder.of(ActorExited) if e.path.startswith("fogactors/metrics")]
     assert totals(last).finished == {"succeeded": 1}
 
@@ -161,10 +161,10 @@ async def test_that_redis_is_away_is_a_figure():
     async with fog(("tier-executor",)) as system:
         system.store.away = True
         await system.submit(add, 1)
-        await system.recorder.wait_for(ResultUnrecorded, away=True)
+        await system.recorder.wait_for(ResultStoreUnavailable)
         assert (await fresh(system)).process.store_unavailable
         system.store.away = False
-        await system.recorder.wait_for(ResultUnrecorded, away=False)
+        await system.recorder.wait_for(ResultStoreRecovered)
         assert not (await fresh(system)).process.store_unavailable
 
 

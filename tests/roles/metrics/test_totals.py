@@ -7,13 +7,14 @@ import pytest
 
 from fogactors.core import ActorExited, ActorStarted, Exit
 from fogactors.messages import PRIORITIES, TaskResult
-from fogactors.roles.heartbeat import HeartbeatLost, LoopBlocked
+from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.metrics.totals import BOUNDS_S, Totals
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
-    ResultUnrecorded,
+    ResultStoreRecovered,
+    ResultStoreUnavailable,
     TaskFinished,
     TaskRejected,
     TaskRequeued,
@@ -75,32 +76,35 @@ def test_dead_letters_are_counted_by_reason():
     assert made.dead_letters == {"failed": 2, "expired": 1}
 
 
-def away(worker, away=True):
-    return ResultUnrecorded(at=AT, worker=worker, away=away)
+def unavailable(worker):
+    return ResultStoreUnavailable(at=AT, worker=worker, error="timeout")
+
+
+def recovered(worker):
+    return ResultStoreRecovered(at=AT, worker=worker)
 
 
 def test_the_store_is_away_while_it_is_for_any_executor():
-    assert counted(away("n/light")).store_unavailable
-    assert counted(away("n/light"), away("n/heavy"), away("n/light", False)).store_unavailable
-    assert not counted(away("n/light"), away("n/light", False)).store_unavailable
+    assert counted(unavailable("n/light")).store_unavailable
+    assert counted(unavailable("n/light"), unavailable("n/heavy"), recovered("n/light")).store_unavailable
+    assert not counted(unavailable("n/light"), recovered("n/light")).store_unavailable
 
 
 def test_an_executor_that_ends_takes_what_it_said_of_the_store_with_it():
     ended = ActorExited(path="fogactors/tier-executor-light/executor", at=0.0, incarnation=1, exit=Exit("killed"))
-    assert not counted(away("n/light"), ended).store_unavailable
-    assert counted(away("n/heavy"), ended).store_unavailable
+    assert not counted(unavailable("n/light"), ended).store_unavailable
+    assert counted(unavailable("n/heavy"), ended).store_unavailable
 
 
-def heartbeat(away):
-    return HeartbeatLost(at=AT, node="n", away=away)
+HEARTBEAT_LOST = HeartbeatLost(at=AT, node="n", error="timeout")
 
 
 def test_the_store_is_away_while_heartbeats_cannot_be_written():
-    assert counted(heartbeat(True)).store_unavailable
-    assert counted(heartbeat(True), away("n/light"), away("n/light", False)).store_unavailable
-    assert not counted(heartbeat(True), heartbeat(False)).store_unavailable
+    assert counted(HEARTBEAT_LOST).store_unavailable
+    assert counted(HEARTBEAT_LOST, unavailable("n/light"), recovered("n/light")).store_unavailable
+    assert not counted(HEARTBEAT_LOST, HeartbeatRecovered(at=AT, node="n")).store_unavailable
     ended = ActorExited(path="fogactors/heartbeat/beat", at=0.0, incarnation=1, exit=Exit("killed"))
-    assert not counted(heartbeat(True), ended).store_unavailable
+    assert not counted(HEARTBEAT_LOST, ended).store_unavailable
 
 
 def test_blocks_of_the_event_loop_are_counted():

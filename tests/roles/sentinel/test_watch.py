@@ -10,7 +10,8 @@ from fogactors.roles.sentinel.state import (
     ClusterChanged,
     ClusterSettled,
     SetupDone,
-    StoreAway,
+    StoreLost,
+    StoreRecovered,
 )
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
@@ -135,10 +136,10 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
             here.store.away = True
             here.sentinel.notify_changed()  # or it would notice 20 s later
-            await recorder.wait_for(StoreAway, away=True)
+            await recorder.wait_for(StoreLost)
             here.store.expire_now("leases")
             here.store.away = False
-            await recorder.wait_for(StoreAway, away=False, timeout=8)
+            await recorder.wait_for(StoreRecovered, timeout=8)
             assert await here.sentinel.store.holder("rabbitmq:cluster:master") == A
 
 

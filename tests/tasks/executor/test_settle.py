@@ -9,7 +9,13 @@ from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import Keyspace, MemoryStore
-from fogactors.tasks.events import DuplicateResult, ResultUnrecorded, TaskDeadLettered, TaskFinished
+from fogactors.tasks.events import (
+    DuplicateResult,
+    ResultStoreRecovered,
+    ResultStoreUnavailable,
+    TaskDeadLettered,
+    TaskFinished,
+)
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.testing.kit import eventually
@@ -33,23 +39,24 @@ async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
         await system.recorder.wait_for(TaskFinished, count=6)
         await system.wait_idle()
         await anyio.sleep(0.4)  # time for looks whether it is back: one that is full can be read
-        assert [event.away for event in system.recorder.of(ResultUnrecorded)] == [True]
+        assert len(system.recorder.of(ResultStoreUnavailable)) == 1
+        assert not system.recorder.of(ResultStoreRecovered)
         setattr(system.store, switch, False)
         assert [await handle.result(5) for handle in handles] == [1, 2, 3, 4, 5]
         with pytest.raises(TaskFailed, match="ValueError: nope"):
             await failing.result(5)
         await nothing_in_hand(system)
-        await system.recorder.wait_for(ResultUnrecorded, away=False)  # though no other result has come
-        told = system.recorder.of(ResultUnrecorded)
-        assert [event.away for event in told] == [True, False]
-        assert told[-1].unrecorded == (await system.load()).unrecorded >= 6
+        await system.recorder.wait_for(ResultStoreRecovered)  # though no other result has come
+        [recovered] = system.recorder.of(ResultStoreRecovered)
+        assert len(system.recorder.of(ResultStoreUnavailable)) == 1
+        assert recovered.unrecorded == (await system.load()).unrecorded >= 6
         assert not system.recorder.of(ActorExited)
 
 
 async def test_a_hanging_store_counts_as_unavailable():
     async with fog(wrap_store=lambda store: Hanging(store, "record_new", "record"), roles=("tier-executor",)) as system:
         handle = await system.submit(tasks.add, 1, 2)
-        event = await system.recorder.wait_for(ResultUnrecorded, timeout=3)
+        event = await system.recorder.wait_for(ResultStoreUnavailable, timeout=3)
         assert "0.2 s" in event.error
         await system.wait_idle()
         assert system.ready("results.pending") == 1
@@ -107,11 +114,11 @@ async def test_reads_do_not_delay_the_recovery_check():
     memory.away = False
     task = TaskMessage(id="a-1", name="t", created=datetime.now(UTC))
     with anyio.fail_after(8):
-        while told[-1].away:  # as many look-ups come as there can
+        while isinstance(told[-1], ResultStoreUnavailable):  # as many look-ups come as there can
             await its.result(task)
             await its.begin(its.start_of(task), 1.0)
             await anyio.sleep(0.01)
-    assert [each.away for each in told] == [True, False]
+    assert [type(each) for each in told] == [ResultStoreUnavailable, ResultStoreRecovered]
 
 
 async def test_a_refused_result_is_published_again_before_the_task_is_requeued():
