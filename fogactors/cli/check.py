@@ -11,7 +11,6 @@ import typer
 from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
 from fogactors.cli.control import NodeOption, WaitOption, ask_roles, print_replies
 from fogactors.config.check import check as find
-from fogactors.config.check import unrunnable
 from fogactors.config.load import SECRET_KEYS, masked
 from fogactors.core import ActorNode, ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
@@ -20,7 +19,7 @@ from fogactors.observe.trees import tree_live, tree_spec
 from fogactors.roles import ROLES, UP, up_tree
 from fogactors.runtime.connect import connect, tiers_of
 from fogactors.runtime.program import role_context
-from fogactors.service.service import find_service
+from fogactors.service.loading import find_service, unrunnable
 from fogactors.tasks.commands import COMMAND_WAIT_S
 from fogactors.text import printable
 

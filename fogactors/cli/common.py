@@ -15,6 +15,7 @@ import anyio
 import msgspec
 import typer
 
+from fogactors.config.check import check
 from fogactors.config.settings import URL_VARIABLE, Settings, load, with_urls
 from fogactors.errors import ConfigError
 from fogactors.runtime import boot
@@ -89,8 +90,6 @@ def checked_settings(
     is_client: bool = True,
 ) -> Settings:
     """Load settings as `load_settings` does, and raise `ConfigError` for the errors that `fogactors check` finds."""
-    from fogactors.config.check import check  # imports all roles, which other commands do not need
-
     settings = load_settings(imports, urls, is_client=is_client)
     errors = [finding for finding in check(settings) if finding.level == "error"]
     if errors:

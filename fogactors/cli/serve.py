@@ -35,7 +35,7 @@ from fogactors.config.container import memory_limit_mb, narrow
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings
 from fogactors.core import Events
-from fogactors.errors import BusError, ConfigError, StoppedAtBoot
+from fogactors.errors import ConfigError, StoppedAtBoot
 from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
@@ -44,17 +44,19 @@ from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP
 from fogactors.runtime.boot import Stopping, notify_ready
-from fogactors.runtime.connect import connect
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program
 from fogactors.runtime.workers import stop_with
-from fogactors.service.service import Service, connecting_by_themselves, find_service
+from fogactors.service.connection import hosting
+from fogactors.service.loading import find_service
+from fogactors.service.service import Service
+from fogactors.service.worker import serve
 from fogactors.store.connect import embedded_store
 from fogactors.store.schedules import service_of
+from fogactors.tasks.resources import opened
 from fogactors.tasks.task import default_registry
 from fogactors.timings import DEFAULT_TIMINGS
-from fogactors.wire import Topology
 
 Sync = Literal["full", "normal"]
 
@@ -86,7 +88,7 @@ def run(
     service = find_service(settings.tasks.service) if role == "tier-executor" and settings.tasks.service else None
     if not ROLES[role].runs_broker:
         settings = with_discovered(settings, service.name if service else "")
-    _check_reached(settings)
+    _require_shared_broker(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
     run_main(lambda: _serve(settings, roles, tiers, role, service, show=False))
 
@@ -111,7 +113,7 @@ def worker(
     found = find_service(service)
     settings = checked_settings(urls={"bus": found.url, "store": found.store})
     settings = _with_slots(with_discovered(settings, found.name), concurrency)
-    _check_reached(settings)
+    _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
     run_main(lambda: _serve(settings, roles, _tiers(settings, tier), f"worker-{found.name}", found, show=False))
 
@@ -179,7 +181,7 @@ def up(
     run_main(main)
 
 
-def _check_reached(settings: Settings) -> None:
+def _require_shared_broker(settings: Settings) -> None:
     """Raise `ConfigError` for a broker inside this process, which only `fogactors up` shares with others."""
     if settings.bus.is_embedded:
         raise ConfigError(
@@ -287,12 +289,12 @@ async def _serve(
     # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
-    async with anyio.create_task_group() as beside:
-        beside.start_soon(stopping.watch_signals)
+    async with anyio.create_task_group() as background:
+        background.start_soon(stopping.watch_signals)
         with probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health:
             async with (
-                connecting_by_themselves(settings, hosted, state.config),
-                service.resources(stopping.event) if service else nullcontext(),
+                hosting(settings, hosted, state.config),
+                opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),
                 Program.start(
                     settings,
                     roles,
@@ -303,21 +305,20 @@ async def _serve(
                     health=health,
                     registry=service.registry if service else default_registry,
                     needs=_needs(service),
-                    service=service and service.routes(settings),
-                    beside=tuple(each.name for each in others),
+                    service=service.name if service else "",
+                    added_later=tuple(each.name for each in others),
                     journal=journal,
-                    is_reached=name == "up",
+                    is_shared=name == "up",
                 ) as program,
-                _messaging(service, program) if service else nullcontext(),
-                _reached_by_others(program, at, others) if at else nullcontext(settings) as reached,
-                _console(program, reached, name) if name in ("up", CONSOLE) else nullcontext(),
-                _working(program, others, stopping.event),
+                serve(service, program, settings.store.url) if service else nullcontext(),
+                _share_servers(program, at, others) if at else nullcontext(settings) as client_settings,
+                _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
+                anyio.create_task_group() as workers,
             ):
-                if service and service.registry.names():
-                    await _declare(program, service)
-                    await service.start_scheduler(program)
+                for each in others:
+                    workers.start_soon(_work, program, each, stopping.event)
                 await _until_stopped(program, events, stopping, name, show=show)
-        beside.cancel_scope.cancel()
+        background.cancel_scope.cancel()
     return stopping.code
 
 
@@ -335,55 +336,19 @@ def _needs(service: Service | None) -> tuple[str, ...]:
     return ("heartbeat", "task-worker") if service.registry.names() else ("heartbeat",)
 
 
-async def _declare(program: Program, service: Service) -> None:
-    """Declare a service's queues before its worker reports that it is up, for clients that may not declare them."""
-    with suppress(BusError):  # Its executors do the same as soon as they can.
-        async with connect(program.settings, "declare") as clients:
-            bus = await clients.open_bus(1.0)
-            await bus.declare(service.routes(program.settings).topology or Topology())
-
-
-@asynccontextmanager
-async def _working(program: Program, services: Sequence[Service], stop: anyio.Event) -> AsyncGenerator[None]:
-    """Run the workers of services beside the roles of the program. On leaving their tasks drain."""
-    async with anyio.create_task_group() as workers:
-        for each in services:
-            workers.start_soon(_work, program, each, stop)
-        yield
-
-
 async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
     # The broker is up already: it must not wait for the resources of a service.
-    with suppress(StoppedAtBoot), service.at_home():
-        async with service.resources(stop), _messaging(service, program):
-            if service.registry.names():
-                await _declare(program, service)
-                await program.add(service.routes(program.settings), service.registry)
-                await service.start_scheduler(program)
+    with suppress(StoppedAtBoot), service.connection.pinned():
+        async with (
+            opened(service.resources, retry_open=True, stop=stop),
+            serve(service, program, program.settings.store.url),
+        ):
             print_stderr(f"worker-{service.name} is up")
             await stop.wait()
-            await program.drain()  # before the resources close
 
 
 @asynccontextmanager
-async def _messaging(service: Service, program: Program) -> AsyncGenerator[None]:
-    """Handle the events and calls of a service. On leaving the tasks drain first, because they may need them."""
-    if not service.has_messaging:
-        yield
-        return
-    bus, name = program.settings.bus, f"{program.settings.node.name}-{service.name}-events"
-    async with (
-        Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes) as session,
-        service.serving(session, program.settings.store.url, unknown_for_s=program.settings.tasks.unknown_for_s),
-    ):
-        yield
-        await program.drain()
-
-
-@asynccontextmanager
-async def _reached_by_others(
-    program: Program, endpoint: Endpoint, workers: Sequence[Service]
-) -> AsyncGenerator[Settings]:
+async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
     """Serve the broker and the store of this process to other processes. Yield their connection settings."""
     from fogactors.messaging.store_server import serving_store
     from fogactors.ops.migrate import serving_migration  # here, because no other command needs them

@@ -33,7 +33,10 @@ from fogactors.observe.log import Log, log_to_stderr
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
-from fogactors.service.service import Service, connecting_by_themselves, find_service
+from fogactors.service.connection import hosting
+from fogactors.service.link import discover
+from fogactors.service.loading import find_service
+from fogactors.service.service import Service
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef, default_registry
 
@@ -63,7 +66,7 @@ def submit(
     Exits 1 when the task fails."""
     found = find_service(service) if service else None
     settings = checked_settings(imports, {"bus": found.url, "store": found.store} if found else None)
-    settings = anyio.run(found.discover, settings) if found else with_discovered(settings)
+    settings = anyio.run(discover, found, settings) if found else with_discovered(settings)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(
             "[bus] url is memory://, so the task would end with this command; --no-wait needs a `fogactors up` or a "
@@ -103,8 +106,8 @@ async def _submit_to(
     wait_s: float | None,
     json: bool,
 ) -> int:
-    hosting = nullcontext() if settings.bus.is_embedded else connecting_by_themselves(settings, [service], state.config)
-    async with hosting, service:
+    host = nullcontext() if settings.bus.is_embedded else hosting(settings, [service], state.config)
+    async with host, service:
         handle = await service.submit(task, *args, **kwargs)
         if wait_s is None:
             return _print_id(handle, json)

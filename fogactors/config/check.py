@@ -1,25 +1,20 @@
 """Check settings for `fogactors check`: contradictions, unwise combinations, and task modules that cannot be imported.
 
-Each rule is a function of the settings; only `unimportable`, `overlong` and `unrunnable` also need the task modules.
+Each rule is a function of the settings; only `unimportable` and `overlong` also need the task modules.
 """
 
 from __future__ import annotations
 
 import importlib
-import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import partial
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from fogactors.config.load import env_name
 from fogactors.config.obsolete import RENAMED
 from fogactors.config.settings import Settings, conflicts
-from fogactors.errors import FogError
-from fogactors.service.service import Service
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S
-from fogactors.tasks.task import Registry, TaskDef, default_registry
-from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.times import time_limit_error
 
 SILENT_CLIENT_S: Final = 90.0
@@ -109,43 +104,3 @@ def overlong(settings: Settings, registry: Registry = default_registry) -> Itera
         problem = time_limit_error(definition.time_limit, settings.bus.max_time_limit_s)
         if problem is not None:
             yield Finding("error", "bus.consumer_timeout_s", f"task {definition.name}: {problem}")
-
-
-def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = ()) -> Iterator[Finding]:
-    """Find tasks, event handlers, calls and schedules that can never run.
-
-    Args:
-        settings: the settings. Their task modules must have been imported.
-        tiers: the tiers that the settings define.
-        services: services to check in addition to those in the task modules.
-    """
-    yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
-    for service in dict.fromkeys([*services, *_services_in(settings.tasks.modules)]):
-        key = f"service {service.name}"
-        yield from _unrunnable_tasks(key, service.registry, tiers)
-        yield from overlong(settings, service.registry)
-        for handler in service.handlers:
-            yield from _failure(key, handler.ready)
-        yield from _failure(key, partial(service.schedules.declared, settings.schedules))
-
-
-def _services_in(modules: Iterable[str]) -> Iterator[Service]:
-    for module in filter(None, map(sys.modules.get, modules)):
-        for value in list(vars(module).values()):
-            # `isinstance` would evaluate lazy proxies, such as Django's settings.
-            owner: Any = value.service if TaskDef in type(value).__mro__ else value
-            if Service in type(owner).__mro__:
-                yield owner
-
-
-def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Finding]:
-    for definition in registry.definitions():
-        yield from _failure(key, definition.ready)
-        yield from _failure(key, partial(tiers.select, *definition.needs), f"task {definition.name}: ")
-
-
-def _failure(key: str, validate: Callable[[], object], prefix: str = "") -> Iterator[Finding]:
-    try:
-        validate()
-    except FogError as error:
-        yield Finding("error", key, f"{prefix}{error}")

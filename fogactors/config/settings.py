@@ -54,6 +54,11 @@ class Settings(Tables):
         """Whether the broker is `memory://` by default, or from a copy of the sample file, rather than by choice."""
         return self.bus.url == self.store.url == MEMORY and not self.source("bus.url").startswith("FOGACTORS_")
 
+    @property
+    def uses_up(self) -> bool:
+        """Whether the URLs point to `fogactors up`, which serves its store on the broker's port."""
+        return self.store.url.startswith("amqp")
+
     def source(self, key: str) -> str:
         """Return where the value of a dotted key comes from."""
         return self.provenance.get(key, "default")

@@ -20,7 +20,6 @@ from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable
 from fogactors.ops.problems import RULES as STATUS_RULES
 from fogactors.ops.problems import Problem, dead_letters
-from fogactors.ops.queues import is_up
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
 from fogactors.wire.access import is_on_broker, permissions
@@ -53,7 +52,7 @@ class Installation(Struct, frozen=True, kw_only=True):
 async def read_installation(settings: Settings) -> Installation:
     """Ask the broker and the store. Raises what `read_status` raises."""
     snapshot, limit_mb = await read_status(settings), memory_limit_mb()
-    if is_up(settings) or snapshot.broker.error:
+    if settings.uses_up or snapshot.broker.error:
         return Installation(settings=settings, snapshot=snapshot, limit_mb=limit_mb)
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] | None = None

@@ -123,11 +123,6 @@ class Queues(Struct, frozen=True, kw_only=True):
     journal_error: str = field(default="", name="trouble")
 
 
-def is_up(settings: Settings) -> bool:
-    """Return whether the broker of these settings is that of a `fogactors up`, which has the store, too."""
-    return settings.store.url.startswith("amqp")
-
-
 async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     """Return the queues of the broker, or those with these names or patterns.
 
@@ -138,7 +133,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     note = journal_error = ""
     settings, paused = clients.settings, frozenset[str]()
     try:
-        if is_up(settings):
+        if settings.uses_up:
             measured = await _read_embedded(settings.bus.url)
             found, journal_error = measured.queues, measured.journal_error
         else:

@@ -19,7 +19,7 @@ from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError, StoreUnavailable
 from fogactors.messages import Heartbeat
 from fogactors.ops.dlq import Selection, find
-from fogactors.ops.queues import Queues, is_up, read_queues
+from fogactors.ops.queues import Queues, read_queues
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store.dlq import ParkedLetter
@@ -166,7 +166,7 @@ async def _read_broker(clients: Clients) -> tuple[BrokerStatus, Queues | None]:
         queues = await read_queues(clients)
     except BusUnavailable as error:
         return BrokerStatus(address=address, error=str(error)), None
-    if is_up(settings):
+    if settings.uses_up:
         return BrokerStatus(address=address, kind=UP), queues
     try:
         async with open_management(settings) as management:
@@ -198,7 +198,7 @@ async def _read_store(
     try:
         store = await clients.open_store()
         at = store.clock.now()
-        status = await _describe(store, address, is_up(clients.settings))
+        status = await _describe(store, address, clients.settings.uses_up)
         with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
             processes = tuple(await store.beats())
             letters = await _read_dead_letters(store, known)

@@ -1,9 +1,9 @@
-"""Everything one process runs: the services it stands on, the registry of tasks, and a tree of roles."""
+"""Everything one process runs: its connections, its task registry and a tree of roles."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final
@@ -38,6 +38,7 @@ from fogactors.runtime.connect import (
     connect,
     embedded_servers,
     make_submitter,
+    routes_of,
     tiers_of,
     wait_for_servers,
 )
@@ -47,7 +48,6 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.budget import MemoryBudget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
@@ -59,7 +59,7 @@ START_S: Final = 30.0
 """Seconds for the start of one executor."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Program:
     """A running program. `tiers`: those that it serves. `links`: URLs for the live display, by name."""
 
@@ -68,10 +68,12 @@ class Program:
     context: RoleContext
     clients: Clients
     tiers: tuple[str, ...]
-    depths: Callable[[], Awaitable[Mapping[str, QueueDepth]]]
     links: dict[str, str] = field(default_factory=dict[str, str])
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
-    _drain_began: anyio.Event = field(default_factory=anyio.Event)
+    _drain_started: anyio.Event = field(default_factory=anyio.Event)
+    _depths: dict[str, QueueDepth] = field(default_factory=dict[str, QueueDepth])
+    _depths_expire: float = -math.inf
+    _forbidden_queues: set[str] = field(default_factory=set[str])
 
     @classmethod
     @asynccontextmanager
@@ -87,12 +89,12 @@ class Program:
         stop: anyio.Event | None = None,
         health: Health | None = None,
         needs: tuple[str, ...] = (),
-        service: TaskRoutes | None = None,
-        beside: tuple[str, ...] = (),
+        service: str = "",
+        added_later: tuple[str, ...] = (),
         journal: Journal | None = None,
-        is_reached: bool = False,
+        is_shared: bool = False,
     ) -> AsyncGenerator[Program]:
-        """Import the task modules, reach the services, start the tree of these roles, and stop it on leaving.
+        """Import the task modules, connect, start the tree of these roles, and stop it on leaving.
 
         Args:
             tiers: Those that this process serves, by default all.
@@ -101,15 +103,15 @@ class Program:
             health: What probes are told, if there are any.
             needs: The access roles whose part of the topology must be there, by default these roles'.
             service: Executors run its tasks, instead of the tiers'.
-            beside: The names of the services that `add` will be called for.
+            added_later: The names of the services whose executors `serve` will add.
             journal: Where a broker and a store in this process keep what they have.
-            is_reached: Whether other processes can use the broker in this one.
+            is_shared: Whether other processes can use the broker in this one.
 
         Raises:
             ConfigError: Also for a task whose time limit is too long.
             StartFailed, RestartIntensityExceeded: And what `wait_for_servers` raises.
         """
-        if settings.bus.is_embedded and not is_reached:
+        if settings.bus.is_embedded and not is_shared:
             # There is no other executor that could know a name, and no console that could read a history.
             tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
             settings = replace(settings, tasks=tasks, history=history)
@@ -131,44 +133,46 @@ class Program:
             served = tiers or context.tiers.names
             if health is not None and settings.probe.port:
                 await system.start(store_watch(context.store, health))
-            await system.start(up_tree(context, roles, served, beside))
-            program = cls(settings, system, context, clients, served, _QueueDepths(clients).read)
+            await system.start(up_tree(context, roles, served, added_later))
+            program = cls(settings, system, context, clients, served)
             context.health.program = OK
             yield program
-            context.health.program = "stopping"
             await program.drain()
 
-    async def add(self, service: TaskRoutes, registry: Registry) -> None:
-        """Run the tasks of another service, too, by executors of its own.
+    async def serve(self, service: str, registry: Registry, schedules: Mapping[str, Definition]) -> None:
+        """Declare a service's queues, start its executors unless `start` did, and start its scheduler.
 
         Raises:
-            ConfigError: the time limit of one of its tasks is too long.
+            ConfigError: The time limit of one of its tasks is too long.
         """
-        for finding in overlong(self.settings, registry):
+        context, settings, root = self.context, self.settings, self.system.ref(ROOT)
+        for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
-        configs = executor_configs(self.settings, self.context.store, service)
-        context = replace(self.context, service=service.name, registry=registry, executor=configs)
-        for tier in self.tiers:
-            await self.system.ref(ROOT).ask(StartChild(executor_tree(context, tier)), timeout=START_S)
-
-    async def schedule(self, routes: TaskRoutes, declared: Mapping[str, Definition]) -> None:
-        """Submit the runs of a service's schedules: the declared ones, and those that are added at run time."""
-        context, settings, name = self.context, self.settings, f"scheduler-{routes.name}"
+        # Executors also declare them, but submitters without that permission need them as soon as the worker is up.
+        with suppress(BusError):
+            async with connect(settings, "declare") as clients:
+                await (await clients.open_bus(1.0)).declare(routes_of(settings, service).topology or Topology())
+        if service != context.service:
+            configs = executor_configs(settings, context.store, service)
+            context = replace(context, service=service, registry=registry, executor=configs)
+            for tier in self.tiers:
+                await root.ask(StartChild(executor_tree(context, tier)), timeout=START_S)
+        name = f"scheduler-{service}"
         bus = context.make_bus(name)
         scheduler = Scheduler(
-            service=routes.name,
-            declared=declared,
+            service=service,
+            declared=schedules,
             store=context.store,
             client=ScheduleClient(context.store),
             bus=bus,
-            submitter=make_submitter(settings, bus, context.store, routes.name),
+            submitter=make_submitter(settings, bus, context.store, service),
             emit=self.system.events.emit,
             time_limit_s=settings.tasks.time_limit_s,
             result_ttl_s=settings.store.result_ttl_s,
-            is_draining=self._drain_began.is_set,
+            is_draining=self._drain_started.is_set,
         )
         tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=lambda: SchedulerActor(scheduler)))
-        await self.system.ref(ROOT).ask(StartChild(tree), timeout=START_S)
+        await root.ask(StartChild(tree), timeout=START_S)
 
     async def drain(self) -> None:
         """Drain all executors at the same time. A supervisor stops its children one by one, so without this several
@@ -179,7 +183,8 @@ class Program:
                 # Forgotten as well: a link that fails while it or another tier drains must not bring it back.
                 await supervisor.ask(RemoveChild(EXECUTOR), timeout)
 
-        self._drain_began.set()
+        self.context.health.program = "stopping"
+        self._drain_started.set()
         async with self._draining, anyio.create_task_group() as drains:
             for path, supervisor in self.system.supervisors.items():
                 for child in supervisor.children:
@@ -198,33 +203,23 @@ class Program:
             with anyio.CancelScope(shield=True):  # The link's shutdown timeout bounds this.
                 await self.system.stop(link)
 
-
-class _QueueDepths:
-    """Queue lengths for the live display. They are cached for a second, because each costs a passive declare."""
-
-    def __init__(self, clients: Clients) -> None:
-        self._clients = clients
-        self._depths: dict[str, QueueDepth] = {}
-        self._forbidden: set[str] = set()
-        self._expires = -math.inf
-
-    async def read(self) -> Mapping[str, QueueDepth]:
-        """Return the queue lengths, or the last known ones if the broker is unavailable."""
-        settings = self._clients.settings
+    async def depths(self) -> Mapping[str, QueueDepth]:
+        """Return the queue lengths for the live display, or the last known ones if the broker is unavailable."""
+        settings = self.settings
         if settings.bus.is_embedded:
             return embedded_broker(settings.bus.url).depths()
-        if anyio.current_time() < self._expires:
+        if anyio.current_time() < self._depths_expire:
             return self._depths
-        self._expires = anyio.current_time() + 1.0
+        self._depths_expire = anyio.current_time() + 1.0  # Each queue costs the broker a passive declare.
         with suppress(BusError):
-            bus = await self._clients.open_bus(1.0)
+            bus = await self.clients.open_bus(1.0)
             for queue in topology_of(settings).queues:
-                if queue.type == "quorum" and queue.name not in self._forbidden:
+                if queue.type == "quorum" and queue.name not in self._forbidden_queues:
                     try:
                         info = await bus.inspect(queue.name)
                         self._depths[info.name] = QueueDepth(info.name, info.ready, info.consumers, 0, 0)
                     except AccessRefused:
-                        self._forbidden.add(queue.name)
+                        self._forbidden_queues.add(queue.name)
         return self._depths
 
 
@@ -251,7 +246,7 @@ def role_context(
     registry: Registry = default_registry,
     request_stop: Callable[[], None] = lambda: None,
     health: Health | None = None,
-    service: TaskRoutes | None = None,
+    service: str = "",
 ) -> RoleContext:
     """Return what roles are given, from the settings."""
     settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
@@ -267,7 +262,7 @@ def role_context(
 
     return RoleContext(
         node=settings.node.name,
-        service=service.name if service else "",
+        service=service,
         tiers=tiers_of(settings),
         registry=registry,
         store=store,
@@ -288,9 +283,7 @@ def role_context(
     )
 
 
-def executor_configs(
-    settings: Settings, store: Store, service: TaskRoutes | None = None
-) -> Callable[[str], ExecutorConfig]:
+def executor_configs(settings: Settings, store: Store, service: str = "") -> Callable[[str], ExecutorConfig]:
     """Return a function that makes the configuration of a tier's executor, for the tasks of a service or of none."""
     # A setting and the field that receives it have the same name. `feed` is converted below.
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
@@ -302,8 +295,8 @@ def executor_configs(
         tier=tier,
         memory_mb=memory_mb or math.inf,
         now=store.clock.now,
-        routes=service,
-        feed=service is None and settings.executor.feed == "each",
+        routes=routes_of(settings, service),
+        feed=not service and settings.executor.feed == "each",
         history=settings.history.retention_s > 0,
         **values,
     )

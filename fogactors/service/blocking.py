@@ -12,7 +12,7 @@ from fogactors.bridge import LoopCall
 from fogactors.calls import from_json
 from fogactors.errors import FogError
 from fogactors.messaging.event import Event
-from fogactors.service.service import BLOCKED_S
+from fogactors.service.connection import BLOCKED_S
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
 
@@ -48,16 +48,16 @@ class BlockingService(Facade["Service"]):
 
     def connect(self) -> None:
         """Connect, unless the service runs in another event loop of this process, which is used then."""
-        if self._service.home is None or self.is_connected:
+        if self._service.connection.pinned_loop is None or self.is_connected:
             super().connect()
 
     def ask(self, function: Callable[[Service], Awaitable[R]]) -> R:
         """Call `function` where the service is connected, and wait for what it returns."""
-        home = self._service.home
-        if home is None or self.is_connected:
+        loop = self._service.connection.pinned_loop
+        if loop is None or self.is_connected:
             return super().ask(function)
         check_thread()
-        return LoopCall(home, function, self._service).result(start_timeout=BLOCKED_S)
+        return LoopCall(loop, function, self._service).result(start_timeout=BLOCKED_S)
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         handle = call.args[0].restore_handle(from_json(stored, str), self._service)

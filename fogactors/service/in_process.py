@@ -9,13 +9,12 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskMessage
 from fogactors.messaging.event import group_queue
+from fogactors.runtime.connect import Clients, routes_of
 from fogactors.runtime.discovery import find
-from fogactors.store import Store
-from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
@@ -46,17 +45,16 @@ class Fallback:
         self._next_check = time.monotonic() + RECHECK_S
 
 
-async def report_unfinished(
-    broker: MemoryBroker, store: Store, routes: TaskRoutes, subscriptions: Iterable[tuple[str, str]]
-) -> None:
+async def report_unfinished(clients: Clients, service: str, subscriptions: Iterable[tuple[str, str]]) -> None:
     """Log the queued and delayed work of a service that has stopped.
 
     Args:
         subscriptions: The group and pattern of each of its event handlers.
     """
+    broker, routes = embedded_broker(clients.settings.bus.url), routes_of(clients.settings, service)
     task_queues = {name for queue in routes.queues for name in (queue, routes.retry_routing_key(queue))}
     patterns = {group_queue(group, pattern): pattern for group, pattern in subscriptions}
-    cancelled, counts = await store.cancelled(), Counter[str]()
+    cancelled, counts = await clients.store.cancelled(), Counter[str]()
     for queue, key, message in broker.undelivered():
         destination = key if delayed_s(queue) else queue
         if destination in patterns:
@@ -65,4 +63,4 @@ async def report_unfinished(
             counts[f"task {task.name}"] += 1
     if counts:
         work = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
-        _log.warning("service %s has unfinished work that is lost when this process exits: %s", routes.name, work)
+        _log.warning("service %s has unfinished work that is lost when this process exits: %s", service, work)

@@ -16,7 +16,8 @@ from fogactors.wire.codec import decode, encode
 
 if TYPE_CHECKING:
     from fogactors.config.tables import ScheduleSettings
-    from fogactors.service.service import Link, Service
+    from fogactors.service.link import Link
+    from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.schedules.manage import ScheduleStatus
 

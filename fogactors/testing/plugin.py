@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from fogactors.service.service import Service
     from fogactors.testing.kit import Fog
 
 
@@ -36,7 +35,7 @@ def fogactors(request: pytest.FixtureRequest) -> Callable[..., Awaitable[Fog]]:
     # Around the test itself: its event loop may be closed before a fixture ends.
     request.node.obj = run
 
-    async def start(service: Service, **options: Any) -> Fog:
+    async def start(service: Any, **options: Any) -> Fog:
         return await services.enter_async_context(service.testing(**options))
 
     return start

@@ -28,7 +28,7 @@ async def queue_at(backend: Backend, name: str) -> AsyncGenerator[TaskQueue]:
 
 def _is_stopping(queue: TaskQueue) -> bool:
     leaves = [leaf for root in queue.session.actors.tree() for child in root.children for leaf in child.children]
-    return any(leaf.id == "worker" and leaf.state == "stopping" for leaf in leaves)
+    return any(leaf.id == "executor" and leaf.state == "stopping" for leaf in leaves)
 
 
 async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_backend: OpenBackend):
@@ -59,7 +59,7 @@ async def test_tasks_can_be_found_and_cancelled_while_their_worker_drains(open_b
             await worker.start()  # it has stopped with both of its parts
 
 
-@pytest.mark.parametrize("child", ["control", "worker"])
+@pytest.mark.parametrize("child", ["control", "executor"])
 @pytest.mark.parametrize("cancelled", [False, True])
 async def test_a_start_that_fails_halfway_is_undone(child: str, cancelled: bool, monkeypatch: pytest.MonkeyPatch):
     async with TaskQueue(f"memory://{word()}", "t") as queue:

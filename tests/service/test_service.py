@@ -242,7 +242,7 @@ async def test_other_threads_use_the_system_that_runs_here():
 
 
 async def test_another_thread_is_told_when_the_event_loop_of_the_service_is_blocked(monkeypatch: pytest.MonkeyPatch):
-    for module in ("service", "blocking"):
+    for module in ("connection", "blocking"):
         monkeypatch.setattr(f"fogactors.service.{module}.BLOCKED_S", 0.1)
 
     async def page() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from fogactors import Service
 from fogactors.errors import BusUnavailable, ConfigError, TaskDefinitionError, TaskFailed
-from fogactors.service.service import find_service
+from fogactors.service.loading import find_service
 
 shop = Service("shop")
 empty = Service("empty")

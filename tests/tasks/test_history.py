@@ -99,7 +99,7 @@ async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp
 
 
 async def test_the_reaper_sets_the_limits():
-    async with Program.start(Settings(history=HistoryConfig(max_mb=1)), ("dlq-reaper",), is_reached=True) as program:
+    async with Program.start(Settings(history=HistoryConfig(max_mb=1)), ("dlq-reaper",), is_shared=True) as program:
         for _ in range(10):
             await program.context.store.history.append(bytes(200_000))
 
@@ -110,7 +110,7 @@ async def test_the_reaper_sets_the_limits():
 
 
 async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
-    async with Program.start(Settings(), ("dlq-reaper",), is_reached=True) as program:
+    async with Program.start(Settings(), ("dlq-reaper",), is_shared=True) as program:
         bus = program.context.make_bus("test")
         await bus.open()
         await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))

@@ -1,0 +1,175 @@
+"""The lifetime of a service's connection: which event loop holds it, and when it opens and closes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import anyio
+from anyio.lowlevel import RunVar
+
+from fogactors.bridge import LoopCall
+from fogactors.errors import ConfigError
+from fogactors.tasks.tracing import correlation_id, traced
+
+if TYPE_CHECKING:
+    from fogactors.config.settings import Settings
+    from fogactors.service.link import Link
+
+T = TypeVar("T")
+
+BLOCKED_S: Final = 5.0
+"""Seconds within which an event loop must start a call from another thread."""
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """A process in which services connect on first use. See `hosting`."""
+
+    settings: Settings
+    services: Sequence[object]
+    config: Path | None
+    stack: AsyncExitStack
+
+
+current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)
+remote_hosts: Final[list[Host]] = []
+"""The hosts whose broker is reachable from any event loop, including the one that `blocking` starts."""
+
+
+@asynccontextmanager
+async def hosting(settings: Settings, services: Sequence[object], config: Path | None) -> AsyncGenerator[None]:
+    """Connect each service on first use and close them all on exit, so that a worker's tasks can submit others.
+
+    Args:
+        settings: The settings of the process. Services that have no other broker use them too.
+        services: The services that the process runs.
+        config: The configuration file, if it is not the default one.
+    """
+    async with AsyncExitStack() as stack:
+        current_host.set(host := Host(settings, services, config, stack))
+        if not settings.bus.is_embedded:
+            remote_hosts.append(host)
+            stack.callback(remote_hosts.remove, host)
+        try:
+            yield
+        finally:
+            current_host.set(None)
+
+
+@dataclass(slots=True)
+class _LoopState:
+    """The state of a connection in one event loop.
+
+    Attributes:
+        lock: Held while the link opens or closes.
+        users: The number of active `async with` blocks.
+        forwarded: The number of additional blocks that use the link of another event loop.
+    """
+
+    lock: anyio.Lock = field(default_factory=anyio.Lock)
+    stack: AsyncExitStack = field(default_factory=AsyncExitStack)
+    link: Link | None = None
+    users: int = 0
+    forwarded: int = 0
+    is_closing: bool = False
+
+
+class ServiceConnection:
+    """A reference-counted `Link` for each event loop that uses a service.
+
+    An in-memory broker belongs to one event loop. The connection is then pinned to that loop, and calls from other
+    loops are forwarded to it.
+    """
+
+    def __init__(self, name: str, open_link: Callable[[], AbstractAsyncContextManager[Link]]) -> None:
+        self._name = name
+        self._open_link = open_link
+        self._states: RunVar[_LoopState] = RunVar(f"fogactors service {name}")
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the running event loop has a link."""
+        return self._state.link is not None
+
+    @property
+    def pinned_loop(self) -> asyncio.AbstractEventLoop | None:
+        """The event loop that runs the service's workers, or `None` if they run in other processes."""
+        return None if self._loop is None or self._loop.is_closed() else self._loop
+
+    @contextmanager
+    def pinned(self) -> Generator[None]:
+        """Forward calls from other threads to the running event loop."""
+        previous, self._loop = self._loop, asyncio.get_running_loop()
+        try:
+            yield
+        finally:
+            self._loop = previous
+
+    async def acquire(self, link: AbstractAsyncContextManager[Link] | None = None) -> None:
+        """Add a user. The first one opens `link`, or by default the service's own."""
+        state = self._state
+        if link is None and self.pinned_loop not in (None, asyncio.get_running_loop()):
+            state.forwarded += 1
+        elif state.is_closing and correlation_id() is not None:
+            state.users += 1  # `release` holds the lock and waits for this task.
+        else:
+            async with state.lock:
+                if state.link is None:
+                    with traced(None):  # The link outlives the request that first uses it.
+                        state.link = await state.stack.enter_async_context(link or self._open_link())
+                state.users += 1
+
+    async def release(self) -> None:
+        """Remove a user. The last one drains the in-process workers and closes the link."""
+        state = self._state
+        if state.forwarded:
+            state.forwarded -= 1
+            return
+        state.users -= 1
+        if state.users or state.is_closing:
+            return
+        with anyio.CancelScope(shield=True):  # Everything on the stack has its own timeout.
+            async with state.lock:
+                if state.users:  # Another user arrived while we waited for the lock.
+                    return
+                state.is_closing = True
+                try:
+                    if state.link is not None and state.link.drain is not None:
+                        await state.link.drain()  # Running tasks still use the link.
+                    state.link = None
+                    await state.stack.aclose()
+                finally:
+                    state.is_closing = False
+
+    async def run(self, function: Callable[[Link], Awaitable[T]], creates_work: bool = False) -> T:
+        """Call `function` with the link, in the event loop that holds it.
+
+        Raises:
+            ConfigError: The service is not connected, its event loop is blocked, or `creates_work` is true and the
+                link no longer accepts work.
+        """
+        if (loop := self.pinned_loop) is not None and loop is not asyncio.get_running_loop():
+            return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=BLOCKED_S)
+        state = self._state
+        if state.link is None and (host := current_host.get()) is not None:
+            await self.acquire()
+            host.stack.push_async_callback(self.release)
+        if state.link is None:
+            raise ConfigError(
+                f"service {self._name} is not connected; use it inside of `async with`, or its `blocking`"
+            )
+        if creates_work:
+            state.link.check()
+        return await function(state.link)
+
+    @property
+    def _state(self) -> _LoopState:
+        if (state := self._states.get(None)) is None:
+            self._states.set(state := _LoopState())
+        return state

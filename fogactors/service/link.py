@@ -1,0 +1,180 @@
+"""The open connection of a service, and the choice of its broker."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import anyio
+
+from fogactors.bus.base import CONNECT_TIMEOUT_S
+from fogactors.config.settings import Settings, load, with_urls
+from fogactors.core import Events
+from fogactors.errors import BusError, ConfigError, StoreUnavailable
+from fogactors.messaging.events import EventBus
+from fogactors.messaging.rpc_client import RPCClient
+from fogactors.messaging.session import Connected, Session
+from fogactors.roles import WORK
+from fogactors.runtime.connect import connect, make_submitter, routes_of
+from fogactors.runtime.discovery import attach, find, remember, with_instance
+from fogactors.runtime.program import Program
+from fogactors.service.connection import current_host, remote_hosts
+from fogactors.service.in_process import Fallback, report_unfinished
+from fogactors.service.worker import open_session, serve, serve_messages
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.event_log import Log
+from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.resources import opened
+from fogactors.tasks.routes import TaskRoutes
+from fogactors.tasks.schedules.manage import ScheduleClient
+
+if TYPE_CHECKING:
+    from fogactors.messaging.event import Event
+    from fogactors.service.service import Service
+    from fogactors.testing import Fog
+
+C = TypeVar("C", bound=Connected)
+
+_log: Final = logging.getLogger("fogactors.service")
+
+
+@dataclass(slots=True)
+class Link:
+    """The clients of a connected service.
+
+    Attributes:
+        stack: Closes the clients that are opened on first use.
+        drain: Waits for the work that runs in this process. It is `None` if the link has no workers.
+        check: Raises an error if the link must not accept new work.
+    """
+
+    submitter: Submitter
+    session: Session
+    schedules: ScheduleClient
+    stack: AsyncExitStack
+    drain: Callable[[], Awaitable[None]] | None = None
+    check: Callable[[], None] = lambda: None
+    _clients: dict[object, Any] = field(default_factory=dict[object, Any])
+    _lock: anyio.Lock = field(default_factory=anyio.Lock)
+
+    async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
+        """Publish an event. See `EventBus.publish`."""
+        return await (await self._client(EventBus, source=source)).publish(event_type, data)
+
+    async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
+        """Call a remote function. See `RPCClient.call`."""
+        return await (await self._client(RPCClient)).call(function, request, timeout=timeout, returns=returns)
+
+    async def _client(self, kind: Callable[..., C], **options: Any) -> C:
+        # Clients open on first use, because the broker user may lack permission for events or calls.
+        async with self._lock:
+            if kind not in self._clients:
+                with anyio.move_on_after(CONNECT_TIMEOUT_S):
+                    await self.session.bus.wait_open()
+                self._clients[kind] = await self.stack.enter_async_context(kind(self.session, **options))
+        return self._clients[kind]
+
+
+async def settings_of(service: Service) -> Settings:
+    """Return the settings that a service connects with. Raises the same errors as `discover`."""
+    host = current_host.get() or next(iter(remote_hosts), None)
+    if host is not None and service in host.services:
+        return host.settings
+    env = with_urls(os.environ, bus=service.url, store=service.store)
+    settings = await discover(service, load(host and host.config, env, default_ok=True))
+    return host.settings if host is not None and settings.is_unconfigured else settings
+
+
+async def discover(service: Service, settings: Settings) -> Settings:
+    """Return `settings` with the URL of the service's `fogactors up`, if it has one and no broker is configured.
+
+    Raises:
+        BusUnavailable: The instance did not start within `[bus] boot_wait_s`.
+        ConfigError: The instance belongs to another user.
+    """
+    if not settings.is_unconfigured:
+        remember(service.name, settings.bus.url)
+    elif path := find(service.name, service.origin):
+        instance = await attach(path, service.name, settings.bus.boot_wait_s, service.origin)
+        host = current_host.get()
+        if host is not None and host.settings.bus.is_embedded and instance.pid == os.getpid():
+            return host.settings
+        return with_instance(settings, instance.url)
+    return settings
+
+
+@asynccontextmanager
+async def open_link(service: Service) -> AsyncGenerator[Link]:
+    """Connect a service. If it has no broker, also run one and the service's workers in this process."""
+    if is_worker_process():  # It lacks the `FOGACTORS_*` variables, because they may contain passwords.
+        raise ConfigError(
+            f"a task in a worker process cannot submit tasks of service {service.name}; define it without process=True"
+        )
+    settings, host = await settings_of(service), current_host.get()
+    is_hosted = host is not None and settings is host.settings
+    opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients
+    async with opener(service, settings) as link:
+        if settings.uses_up and not is_hosted and service.registry.names():
+            await _warn_without_worker(link.session, routes_of(settings, service.name))
+        yield link
+
+
+@asynccontextmanager
+async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
+    """Connect a service to a test system, and handle its events and calls there."""
+    async with (
+        Session.open(fog.url, service.name) as session,
+        serve_messages(service, session, None, unknown_for_s),
+        AsyncExitStack() as stack,
+    ):
+        with service.connection.pinned():
+            yield Link(fog.submitter, session, fog.scheduler.client, stack, fog.stop)
+
+
+@asynccontextmanager
+async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[Link]:
+    name = service.name
+    async with connect(settings, name) as clients, open_session(settings, name) as session, AsyncExitStack() as stack:
+        if settings.uses_up:  # Fail early if the URL points to RabbitMQ, which serves no store.
+            with suppress(StoreUnavailable):
+                await clients.store.check_writable()
+        if service.registry.names():
+            await session.ensure_queues(routes_of(settings, name))
+        submitter = await stack.enter_async_context(make_submitter(settings, session.bus, clients.store, name))
+        yield Link(submitter, session, ScheduleClient(clients.store), stack)
+
+
+@asynccontextmanager
+async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerator[Link]:
+    Log().attach(events := Events())
+    async with (
+        opened(service.resources),
+        Program.start(settings, WORK, registry=service.registry, service=service.name, events=events) as program,
+        _open_clients(service, program.settings) as link,
+        AsyncExitStack() as worker,
+    ):
+        await worker.enter_async_context(serve(service, program, store=None))
+
+        async def drain() -> None:
+            await worker.aclose()
+            subscriptions = [(each.group, each.pattern) for each in service.event_handlers]
+            await report_unfinished(program.clients, service.name, subscriptions)
+
+        link.drain = drain
+        if settings.is_unconfigured:
+            link.check = Fallback(service.name, service.origin).check
+        _log.warning("service %s runs in memory and is not durable; use `fogactors up` to keep its work", service.name)
+        with service.connection.pinned():
+            yield link
+
+
+async def _warn_without_worker(session: Session, routes: TaskRoutes) -> None:
+    with suppress(BusError):
+        for queue in routes.queues:
+            if (await session.bus.inspect(queue)).consumers:
+                return
+        _log.warning("service %s has no worker; its tasks stay queued until `fogactors worker` starts", routes.name)

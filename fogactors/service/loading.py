@@ -1,0 +1,83 @@
+"""Import the services that a command specifies, and check that their definitions can run."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from importlib import import_module
+from traceback import extract_tb
+from typing import Any
+
+from fogactors.config.check import Finding, overlong
+from fogactors.config.settings import Settings
+from fogactors.errors import ConfigError, FogError
+from fogactors.service.service import Service
+from fogactors.tasks.task import Registry, TaskDef, default_registry
+from fogactors.tasks.tiers import Tiers
+
+
+def find_service(target: str) -> Service:
+    """Import a service: `shop.jobs:shop`.
+
+    Raises:
+        ConfigError: there is no such module or name, it is no service, or it has nothing to do.
+    """
+    module, _, name = target.partition(":")
+    if not module or not name.isidentifier():
+        raise ConfigError(f"{target!r}: name a service as MODULE:NAME, such as shop.jobs:shop")
+    if "" not in sys.path:  # the installed command does not look in the current folder
+        sys.path.insert(0, "")
+    try:
+        found = getattr(import_module(module), name, None)
+    except (Exception, SystemExit) as error:  # a script without `if __name__ == "__main__"` may exit
+        frame = extract_tb(error.__traceback__)[-1]
+        where = "" if frame.filename.startswith("<") else f" ({frame.filename}, line {frame.lineno})"
+        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{where}") from error
+    if not isinstance(found, Service):
+        names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service)]
+        hint = f"; there is {module}:{names[0]}" if names else ""
+        raise ConfigError(f"{target} is no Service{hint}")
+    if not found.registry.names() and not found.has_messaging:
+        raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
+    return found
+
+
+def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = ()) -> Iterator[Finding]:
+    """Find tasks, event handlers, calls and schedules that can never run.
+
+    Args:
+        settings: the settings. Their task modules must have been imported.
+        tiers: the tiers that the settings define.
+        services: services to check in addition to those in the task modules.
+    """
+    yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
+    for service in dict.fromkeys([*services, *_services_in(settings.tasks.modules)]):
+        key = f"service {service.name}"
+        yield from _unrunnable_tasks(key, service.registry, tiers)
+        yield from overlong(settings, service.registry)
+        for handler in (*service.event_handlers, *service.functions.values()):
+            yield from _failure(key, handler.ready)
+        yield from _failure(key, partial(service.schedules.declared, settings.schedules))
+
+
+def _services_in(modules: Iterable[str]) -> Iterator[Service]:
+    for module in filter(None, map(sys.modules.get, modules)):
+        for value in list(vars(module).values()):
+            # `isinstance` would evaluate lazy proxies, such as Django's settings.
+            owner: Any = value.service if TaskDef in type(value).__mro__ else value
+            if Service in type(owner).__mro__:
+                yield owner
+
+
+def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Finding]:
+    for definition in registry.definitions():
+        yield from _failure(key, definition.ready)
+        yield from _failure(key, partial(tiers.select, *definition.needs), f"task {definition.name}: ")
+
+
+def _failure(key: str, validate: Callable[[], object], prefix: str = "") -> Iterator[Finding]:
+    try:
+        validate()
+    except FogError as error:
+        yield Finding("error", key, f"{prefix}{error}")

@@ -1,0 +1,71 @@
+"""The worker of a service, shared by `fogactors worker`, `fogactors up` and in-process mode."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from fogactors.messaging import EventBus, RPCServer, Session
+from fogactors.tasks.resources import Use, with_resources
+
+if TYPE_CHECKING:
+    from fogactors.config.settings import Settings
+    from fogactors.runtime.program import Program
+    from fogactors.service.service import Service
+
+
+def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[Session]:
+    """Open a broker connection that reconnects automatically. See `Session.open`."""
+    bus = settings.bus
+    return Session.open(bus.url, f"{settings.node.name}-{name}", timeout=bus.boot_wait_s, max_body=bus.max_body_bytes)
+
+
+@asynccontextmanager
+async def serve(service: Service, program: Program, store: str | None) -> AsyncGenerator[None]:
+    """Run a service's tasks, schedules, event handlers and calls, and drain them on exit.
+
+    Args:
+        service: The service. Its resources must be open.
+        program: The program that supervises its executors.
+        store: See `serve_messages`.
+    """
+    settings = program.settings
+    async with AsyncExitStack() as stack:
+        if service.has_messaging:
+            session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
+            await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
+        if service.registry.names():
+            await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
+        yield
+        await program.drain()  # Tasks drain first, because they may need the event handlers and calls.
+
+
+@asynccontextmanager
+async def serve_messages(
+    service: Service, session: Session, store: str | None, unknown_for_s: float
+) -> AsyncGenerator[None]:
+    """Handle a service's events and calls, and wait for running handlers on exit.
+
+    Args:
+        service: The service. Its resources must be open.
+        session: The broker connection.
+        store: The URL of the store in which workers record handled events, or `None` if this is the only worker.
+        unknown_for_s: Seconds that an event whose data does not match its handler waits for another worker.
+    """
+    async with AsyncExitStack() as stack:
+        if service.event_handlers:  # Otherwise the broker user may lack permission for events.
+            bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s)
+            await stack.enter_async_context(bus)
+            for each in service.event_handlers:
+                await bus.subscribe(each.pattern, _inject(each.handler, each.uses), group=each.group, **each.options)
+        for function in service.functions.values():
+            server = RPCServer(session, function.name, concurrency=function.concurrency)
+            server.register_handler(_inject(function.fn, function.uses), by_name=True)
+            await (await stack.enter_async_context(server)).start()
+        yield
+
+
+def _inject(fn: Callable[..., Any], uses: dict[str, Use]) -> Callable[..., Any]:
+    return partial(fn, **with_resources(uses)) if uses else fn
