@@ -10,6 +10,7 @@ a gap: the letter is then published twice, as the same generation of the same ta
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -17,11 +18,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import anyio
 import msgspec
-from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 from msgspec.structs import replace
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
@@ -41,7 +41,15 @@ from fogactors.errors import (
 from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.store.dlq import ParkedLetter
 from fogactors.store.types import Store
-from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, UPDATE_TYPE, Replay, publish_update, replay_of
+from fogactors.tasks.deadletter import (
+    DEAD_LETTER_KEY,
+    DEAD_LETTER_TYPE,
+    UPDATE_TYPE,
+    Replay,
+    publish_update,
+    replay_of,
+    stream_offset,
+)
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
@@ -159,9 +167,8 @@ class StreamReader:
         self._bus = bus
         self._timeout = timeout
         self._consumer: Consumer | None = None
-        self._incoming: MemoryObjectReceiveStream[Delivery]
-        self._outgoing: MemoryObjectSendStream[Delivery]
-        self._lost_reason = ""
+        self._incoming: asyncio.Queue[Delivery | str]
+        """Deliveries, bounded by the prefetch, and finally the reason why the consumer was lost."""
         self._next = 0
         self._ahead: Delivery | None = None
         self._gone = range(0)
@@ -208,7 +215,7 @@ class StreamReader:
         while True:
             record = await self._receive()
             yield record
-            if _offset(record) >= end:
+            if stream_offset(record) >= end:
                 return
 
     async def _at(self, offset: int) -> Delivery | None:
@@ -217,7 +224,7 @@ class StreamReader:
             await self._open(offset)
         while True:
             delivery, self._ahead = self._ahead or await self._receive(), None
-            at = _offset(delivery)
+            at = stream_offset(delivery)
             if at == offset:
                 self._next = offset + 1
                 return delivery
@@ -226,42 +233,25 @@ class StreamReader:
                 self._ahead, self._next, self._gone = delivery, at, range(offset, at)
                 return None
 
-    async def _open(self, offset: int | str) -> None:
+    async def _open(self, offset: int | Literal["first"]) -> None:
         await self._close()
-        send, self._incoming = anyio.create_memory_object_stream[Delivery](PREFETCH)
-        self._outgoing = send
-        self._lost_reason, self._ahead = "", None
-
-        def take(delivery: Delivery) -> None:
-            # There is always room: unsettled deliveries are at most the prefetch.
-            with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):  # closed meanwhile
-                send.send_nowait(delivery)
-
-        def lost(why: str) -> None:
-            self._lost_reason = why
-            send.close()  # earlier deliveries can still be read
-
-        start = "first" if isinstance(offset, str) else offset
-        try:
-            self._consumer = await self._bus.consume(DLQ_STREAM, take, prefetch=PREFETCH, on_lost=lost, offset=start)
-        except BusError:
-            send.close()
-            self._incoming.close()
-            raise
-        self._next = start if isinstance(start, int) else 0
+        self._incoming, self._ahead = asyncio.Queue(), None
+        put = self._incoming.put_nowait
+        self._consumer = await self._bus.consume(DLQ_STREAM, put, prefetch=PREFETCH, on_lost=put, offset=offset)
+        self._next = 0 if offset == "first" else offset
 
     async def _receive(self) -> Delivery:
         try:
             with anyio.fail_after(self._timeout):
-                delivery = await self._incoming.receive()
+                delivery = await self._incoming.get()
         except TimeoutError:
             raise BusUnavailable(
                 f"the stream {DLQ_STREAM} gave nothing at offset {self._next} within {self._timeout:g} s; "
                 "the broker is slow, or the stream was deleted and created again"
             ) from None
-        except anyio.EndOfStream:
-            raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {self._lost_reason}") from None
-        self._next = _offset(delivery) + 1
+        if isinstance(delivery, str):
+            raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {delivery}")
+        self._next = stream_offset(delivery) + 1
         await delivery.ack()
         return delivery
 
@@ -270,14 +260,6 @@ class StreamReader:
         if consumer is not None:
             with suppress(BusError):
                 await consumer.close()
-            self._outgoing.close()
-            self._incoming.close()
-
-
-def _offset(delivery: Delivery) -> int:
-    if delivery.offset is None:
-        raise BusUnavailable(f"{DLQ_STREAM} is no stream; `fogactors topology diff` shows what it should be")
-    return delivery.offset
 
 
 def _letter(record: Delivery) -> DeadLetter | None:

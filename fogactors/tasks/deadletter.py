@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.calls import brief, error_info
-from fogactors.errors import FogError, MessageTooLarge, WireError
+from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.ranges import YEAR_S, Delay
 from fogactors.store.dlq import ParkedLetter
@@ -356,3 +356,10 @@ def entry_of(letter: DeadLetter, offset: int) -> ParkedLetter:
         correlation_id=letter.correlation_id,
         traceparent=letter.traceparent,
     )
+
+
+def stream_offset(delivery: Delivery) -> int:
+    """Return the offset of a record in the dead-letter stream. Raises `BusUnavailable` if the queue is not a stream."""
+    if delivery.offset is None:
+        raise BusUnavailable(f"{DLQ_STREAM} is not a stream; run `fogactors topology diff`")
+    return delivery.offset

@@ -23,7 +23,7 @@ from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import within
 from fogactors.store.dlq import ParkedLetter
-from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, publish_update
+from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, publish_update, stream_offset
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM
 
@@ -147,10 +147,10 @@ class DLQIndexer(Actor[Step]):
             batch = list(self._waiting)
             if self._unverified_since is not None:
                 self._unverified_since = None
-                if self._position is not None and _offset(batch[0]) < self._position:
+                if self._position is not None and stream_offset(batch[0]) < self._position:
                     return await self._open(self._position, rewind=True)
             known = -1 if self._rewound or self._position is None else self._position
-            fresh = [each for each in batch if _offset(each) > known]
+            fresh = [each for each in batch if stream_offset(each) > known]
             if fresh and not await self._apply(fresh):
                 continue
             for each in batch:
@@ -161,10 +161,10 @@ class DLQIndexer(Actor[Step]):
     async def _apply(self, fresh: list[Delivery]) -> bool:
         """Return whether the index has taken the records. Otherwise it is at another position."""
         records = [record for record in map(self._read, fresh) if record is not None]
-        upto = _offset(fresh[-1])
+        upto = stream_offset(fresh[-1])
         position = await self._call_store(self._store.letters.apply(self._position, records, upto))
         if position == upto:
-            if self._rewound and self._position is not None and _offset(fresh[0]) <= self._position:
+            if self._rewound and self._position is not None and stream_offset(fresh[0]) <= self._position:
                 self._emit_reset(None)
             self._position, self._rewound = upto, False
             return True
@@ -179,7 +179,7 @@ class DLQIndexer(Actor[Step]):
 
     def _read(self, delivery: Delivery) -> ParkedLetter | DeadLetterUpdate | None:
         """Return a record for the index. One that cannot be read is skipped, or it would block all behind it."""
-        offset = _offset(delivery)
+        offset = stream_offset(delivery)
         try:
             if delivery.type == UPDATE_TYPE:
                 return decode(delivery.body, DeadLetterUpdate, delivery.content_type)
@@ -264,9 +264,3 @@ class DLQIndexer(Actor[Step]):
 
     def _emit_reset(self, position: int | None) -> None:
         self.ctx.emit(DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, was=self._position))
-
-
-def _offset(delivery: Delivery) -> int:
-    if delivery.offset is None:
-        raise BusError(f"{DLQ_STREAM!r} is no stream: its records have no offsets; `fogactors topology diff` says more")
-    return delivery.offset
