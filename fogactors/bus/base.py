@@ -18,6 +18,7 @@ from typing import Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
 
+from fogactors.errors import AccessRefused, MessageTooLarge
 from fogactors.wire.topology import Topology
 
 CONNECT_TIMEOUT_S = 10.0
@@ -261,3 +262,12 @@ class Bus(Protocol):
         its name. `max_length`: messages; with one it drops its oldest. An argument and no policy: it lives no longer
         than its connection, so that there is nothing to tune."""
         ...
+
+
+def check_publish(exchange: str, key: str, message: Message, max_body: int) -> None:
+    """Reject a message that no bus may publish. Raises `MessageTooLarge` or `AccessRefused`."""
+    if len(message.body) > max_body:
+        text = f"publish to {exchange}, key {key}: the body has {len(message.body)} bytes, more than {max_body}"
+        raise MessageTooLarge(f"{text}; publish a reference to the data instead", unsent=message)
+    if not exchange:  # Write permission on the default exchange is write permission on every queue.
+        raise AccessRefused(f"publish with key {key}: the default exchange is not allowed", unsent=message)

@@ -34,10 +34,11 @@ from fogactors.bus.base import (
     LostHandler,
     Message,
     QueueInfo,
+    check_publish,
     fits_property,
 )
 from fogactors.bus.hosts import parse_hosts
-from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueMissing, Unroutable
+from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
 from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 
@@ -194,14 +195,7 @@ class AmqpBus:
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
-        if len(message.body) > self._max_body:
-            text = (
-                f"publish to {exchange}, key {key}: the body has {len(message.body)} bytes, more than {self._max_body}"
-            )
-            raise MessageTooLarge(f"{text}; publish a reference to the data instead", unsent=message)
-        if not exchange:
-            # Write permission on the default exchange is write permission on every queue.
-            raise AccessRefused(f"publish with key {key}: nothing is published to the default exchange", unsent=message)
+        check_publish(exchange, key, message, self._max_body)
         message_id = message.message_id or next(self._message_ids)
         due = asyncio.get_running_loop().time() + timeout
         pending = Publish(exchange, key, message, message_id, mandatory, due)

@@ -18,10 +18,11 @@ from fogactors.bus.base import (
     LostHandler,
     Message,
     QueueInfo,
+    check_publish,
 )
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection
-from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueMissing
+from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.wire.topology import Policy, Topology
 
 _YIELD_EVERY: Final = 16
@@ -99,15 +100,7 @@ class MemoryBus:
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
-        size = len(message.body)
-        if size > self._max_body:
-            raise MessageTooLarge(
-                f"{size} bytes for {exchange!r} are over the limit of {self._max_body}", unsent=message
-            )
-        if not exchange:
-            raise AccessRefused(
-                "the default exchange is closed: write permission on it would be on every queue", unsent=message
-            )
+        check_publish(exchange, key, message, self._max_body)
         connection = self._connection
         rest = timeout
         if connection is None or connection.reason is not None:

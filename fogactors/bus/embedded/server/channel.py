@@ -108,6 +108,10 @@ class ServerChannel:
     def send(self, method: Frame) -> None:
         self._connection.send(self._number, method)
 
+    def _reply(self, request: Any, reply: Frame) -> None:
+        if not request.nowait:
+            self.send(reply)
+
     # -- closing
 
     def fail(self, rejected: ProtocolError) -> None:
@@ -284,8 +288,7 @@ class ServerChannel:
             raise ProtocolError(403, f"ACCESS_REFUSED - queue '{name}' in vhost '/' in exclusive use")
         arguments = cast("dict[str, Any]", method.arguments or {})
         offset = _offset(arguments.get("x-stream-offset")) if queue.is_stream else None
-        if not method.nowait:  # before the first delivery
-            self.send(_ConsumeOk(tag))
+        self._reply(method, _ConsumeOk(tag))  # before the first delivery
 
         def on_lost(_: str) -> None:
             if self._consumers.pop(tag, None) is not None:
@@ -389,8 +392,7 @@ class ServerChannel:
                 if (subscription := self._consumers.pop(method.consumer_tag or "", None)) is not None:
                     subscription.stop()
                     self._remove_if_closed(subscription)
-                if not method.nowait:
-                    self.send(_CancelOk(method.consumer_tag))
+                self._reply(method, _CancelOk(method.consumer_tag))
             case commands.Basic.Get():
                 self._get(method)
             case commands.Basic.Qos():
@@ -419,8 +421,7 @@ class ServerChannel:
                 if self._transaction is not None:
                     raise ProtocolError(406, "PRECONDITION_FAILED - cannot switch from tx to confirm mode")
                 self._confirms = True
-                if not method.nowait:
-                    self.send(commands.Confirm.SelectOk())
+                self._reply(method, commands.Confirm.SelectOk())
             case commands.Channel.Close():
                 self.close()
                 self._close_by_client()
@@ -432,27 +433,23 @@ class ServerChannel:
                 self._exchange(method.source or "")
                 self._exchange(method.destination or "")
                 broker.declare(Topology(bindings=(self._binding(method),)))
-                if not method.nowait:
-                    self.send(commands.Exchange.BindOk())
+                self._reply(method, commands.Exchange.BindOk())
             case commands.Exchange.Unbind():
                 broker.unbind(self._binding(method))
-                if not method.nowait:
-                    self.send(commands.Exchange.UnbindOk())
+                self._reply(method, commands.Exchange.UnbindOk())
             case commands.Queue.Declare():
                 self._declare_queue(method)
             case commands.Queue.Bind():
                 broker.queue(method.queue or "", link)
                 self._exchange(method.exchange or "")
                 broker.declare(Topology(bindings=(self._binding(method),)))
-                if not method.nowait:
-                    self.send(commands.Queue.BindOk())
+                self._reply(method, commands.Queue.BindOk())
             case commands.Queue.Unbind():
                 broker.unbind(self._binding(method))
                 self.send(commands.Queue.UnbindOk())
             case commands.Queue.Purge():
                 purged = broker.queue(method.queue or "", link).purge()
-                if not method.nowait:
-                    self.send(commands.Queue.PurgeOk(purged))
+                self._reply(method, commands.Queue.PurgeOk(purged))
             case commands.Queue.Delete():
                 self._delete_queue(method)
             case _:
@@ -490,8 +487,7 @@ class ServerChannel:
             exchange = Exchange(name, method.exchange_type)
             self._broker.declare(Topology(exchanges=(exchange,)), auto_delete=method.auto_delete)
             self._exchange(name).is_internal = method.internal
-        if not method.nowait:
-            self.send(commands.Exchange.DeclareOk())
+        self._reply(method, commands.Exchange.DeclareOk())
 
     def _delete_exchange(self, method: commands.Exchange.Delete) -> None:
         name = method.exchange or ""
@@ -501,8 +497,7 @@ class ServerChannel:
         if method.if_unused and exchange is not None and exchange.is_bound:
             raise ProtocolError(406, f"PRECONDITION_FAILED - exchange '{name}' in vhost '/' in use")
         self._broker.delete_exchange(name)
-        if not method.nowait:
-            self.send(commands.Exchange.DeleteOk())
+        self._reply(method, commands.Exchange.DeleteOk())
 
     def _declare_queue(self, method: commands.Queue.Declare) -> None:
         broker, link, name = self._broker, self._connection.link, method.queue or ""
@@ -526,8 +521,7 @@ class ServerChannel:
             queue = Queue(name, kind, _policy(arguments))
             broker.declare(Topology(queues=(queue,)), auto_delete=method.auto_delete)
         info = broker.queue(name, link).info()
-        if not method.nowait:
-            self.send(_DeclareOk(name, info.ready, info.consumers))
+        self._reply(method, _DeclareOk(name, info.ready, info.consumers))
 
     def _delete_queue(self, method: commands.Queue.Delete) -> None:
         count = 0
@@ -542,8 +536,7 @@ class ServerChannel:
                 raise ProtocolError(406, f"PRECONDITION_FAILED - queue '{method.queue}' in vhost '/' not empty")
             self._broker.delete_queue(info.name)
             count = info.ready
-        if not method.nowait:
-            self.send(commands.Queue.DeleteOk(count))
+        self._reply(method, commands.Queue.DeleteOk(count))
 
 
 def _offset(value: Any) -> int | Literal["first", "next"] | None:
