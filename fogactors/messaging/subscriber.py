@@ -22,7 +22,6 @@ import secrets
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, Literal
 
@@ -43,7 +42,7 @@ from fogactors.store.types import Store
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
-from fogactors.tasks.times import longest_s
+from fogactors.tasks.times import longest_s, utc_now
 from fogactors.tasks.tracing import handling, join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.timings import DEFAULT_TIMINGS
@@ -285,7 +284,7 @@ class Subscriber(ConcurrentConsumer):
         if ready >= self._spec.max_length:
             self._spec.stats.full = total = self._spec.stats.full + 1
             if total & (total - 1) == 0:
-                self.ctx.emit(EventGroupFull(at=_now(), queue=self._queue, ready=ready, total=total))
+                self.ctx.emit(EventGroupFull(at=utc_now(), queue=self._queue, ready=ready, total=total))
 
     # -- one event
 
@@ -316,13 +315,13 @@ class Subscriber(ConcurrentConsumer):
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
-            return await self._reject(delivery, unreadable(delivery, EventMessage, _now(), self._spec.source))
+            return await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._spec.source))
         try:
             await self._handle_once(delivery, wire, start_by, crashes)
         except BusError:
             raise
         except Exception as error:  # a fault of ours: it ends this event, and not the subscription
-            await self._reject(delivery, unhandled(delivery, error, _now(), self._spec.source))
+            await self._reject(delivery, unhandled(delivery, error, utc_now(), self._spec.source))
         return None
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float, crashes: int) -> None:
@@ -476,7 +475,7 @@ class Subscriber(ConcurrentConsumer):
             worker=self._spec.source,
             origin=self._queue,
             first=wire.timestamp,
-            last=_now(),
+            last=utc_now(),
             correlation_id=wire.correlation_id,
             traceparent=wire.traceparent,
         )
@@ -505,17 +504,13 @@ class Subscriber(ConcurrentConsumer):
 
     def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {
-            "at": _now(),
+            "at": utc_now(),
             "queue": self._queue,
             "event_id": event_id,
             "event_type": event_type,
             "correlation_id": message.correlation_id,
             "traceparent": message.traceparent,
         }
-
-
-def _now() -> datetime:
-    return datetime.now(UTC)
 
 
 def child(id: str, bus: Bus, spec: SubscriptionSpec) -> ChildSpec:  # noqa: A002

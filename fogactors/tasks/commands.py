@@ -226,9 +226,7 @@ class ControlActor(ConsumerActor):
         name = control_queue(self.bus.user, self._node, self._role, secrets.token_hex(4))
         exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
         queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
-        await self.consume(
-            queue, self.put, COMMAND_PREFETCH
-        )  # with a full mailbox the operator sees that it did not answer
+        await self.consume(queue, self.put, COMMAND_PREFETCH)  # A command that overflows the mailbox gets no reply.
         if self._on_listening is not None:
             with suppress(ActorError):  # the other actor is down, and loads everything when it starts
                 await self._on_listening(self)

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, Unpack, cast
 from fogactors import errors
 from fogactors.blocking import events, rpc, taskqueue
 from fogactors.blocking.compat.client import MessageQueueClient
+from fogactors.blocking.facade import Facade
 from fogactors.errors import ConfigError
 from fogactors.messaging.event import Event, check_pattern, group_queue
 from fogactors.messaging.events import SubscribeOptions
@@ -72,6 +73,15 @@ def _waits_for_server(call: F) -> F:
                     raise NoSuchService(*error.args) from None
 
     return cast("F", wrapper)
+
+
+class _ClientMixin(Facade[Any]):
+    url: str | None
+
+    @cached_property
+    def client(self) -> MessageQueueClient:
+        """A low-level client that shares this object's connection."""
+        return MessageQueueClient(self.url, owner=self)
 
 
 class EventBus(events.EventBus):
@@ -145,7 +155,7 @@ class EventBus(events.EventBus):
         super().start_consuming()
 
 
-class TaskQueue(taskqueue.TaskQueue):
+class TaskQueue(taskqueue.TaskQueue, _ClientMixin):
     __doc__ = taskqueue.TaskQueue.__doc__
     __init__ = _also_accepts(
         taskqueue.TaskQueue.__init__, "url", "name", "exchange", rabbitmq_url="url", queue_name="name"
@@ -166,13 +176,8 @@ class TaskQueue(taskqueue.TaskQueue):
         """An alias of `name`."""
         return self.name
 
-    @cached_property
-    def client(self) -> MessageQueueClient:
-        """A low-level client that shares this object's connection."""
-        return MessageQueueClient(self.url, owner=self)
 
-
-class RPCServer(rpc.RPCServer):
+class RPCServer(rpc.RPCServer, _ClientMixin):
     __doc__ = rpc.RPCServer.__doc__
     __init__ = _also_accepts(rpc.RPCServer.__init__, "url", "service", rabbitmq_url="url", queue_name="service")
     register_handler = _also_accepts(rpc.RPCServer.register_handler, "fn", handler="fn")
@@ -181,11 +186,6 @@ class RPCServer(rpc.RPCServer):
     def queue_name(self) -> str:
         """An alias of `service`."""
         return self.service
-
-    @cached_property
-    def client(self) -> MessageQueueClient:
-        """A low-level client that shares this object's connection."""
-        return MessageQueueClient(self.url, owner=self)
 
     def start(self, prefetch_count: int | None = None) -> None:
         """Serve requests until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
@@ -201,12 +201,7 @@ class RPCServer(rpc.RPCServer):
         super().start()
 
 
-class RPCClient(rpc.RPCClient):
+class RPCClient(rpc.RPCClient, _ClientMixin):
     __doc__ = rpc.RPCClient.__doc__
     __init__ = _also_accepts(rpc.RPCClient.__init__, "url", rabbitmq_url="url")
     call = _also_accepts(_waits_for_server(rpc.RPCClient.call), "service", "request", "timeout", queue_name="service")
-
-    @cached_property
-    def client(self) -> MessageQueueClient:
-        """A low-level client that shares this object's connection."""
-        return MessageQueueClient(self.url, owner=self)

@@ -173,12 +173,6 @@ class ProcessPool:
         """Return the ids of all processes, sorted. Each leads a process group with the same id."""
         return tuple(sorted(child.process.pid for child in self._children))
 
-    async def prestart(self, n: int) -> None:
-        """Start `n` processes, so that the first tasks need not wait for them. Raises `StartFailed`."""
-        while len(self._children) < min(n, self._size):
-            async with self._slots:
-                self._idle.append(await self._start())
-
     async def run(
         self,
         module: str,

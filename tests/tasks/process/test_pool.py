@@ -324,16 +324,6 @@ async def test_a_process_is_replaced_after_its_number_of_jobs() -> None:
     assert a == b != c == d != e
 
 
-async def test_prestart_is_idempotent_and_bounded_by_the_size() -> None:
-    async with ProcessPool(2) as pool:
-        await pool.prestart(1)
-        first = pool.pids()
-        await pool.prestart(5)
-        assert len(pool.pids()) == 2
-        assert set(first) < set(pool.pids())
-        assert await value(pool, "pid") in pool.pids()
-
-
 @both_loops
 async def test_close_leaves_no_process_and_no_descriptor(tmp_path: Path) -> None:
 
