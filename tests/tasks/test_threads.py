@@ -10,6 +10,7 @@ import anyio.from_thread
 import pytest
 import pytest_asyncio
 
+from fogactors import EventBus
 from fogactors.tasks.threads import ThreadCall, ThreadPool, ThreadScope
 
 pytestmark = pytest.mark.asyncio
@@ -108,3 +109,13 @@ async def test_cancellation_works_with_any_loop_and_task_factory(use_uvloop, has
         assert len(created) == has_factory
 
     await asyncio.to_thread(anyio.run, main, backend_options={"use_uvloop": use_uvloop})
+
+
+async def test_stopped_subscription_releases_its_threads():
+    before, handled = asyncio.all_tasks(), asyncio.Event()
+    async with asyncio.timeout(10):
+        async with EventBus("memory://", source="test") as bus:
+            await bus.subscribe("#", lambda event: anyio.from_thread.run_sync(handled.set))
+            await bus.publish("a.b")
+            await handled.wait()
+        await asyncio.gather(*(asyncio.all_tasks() - before), return_exceptions=True)  # Each thread has a host task.
