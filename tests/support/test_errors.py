@@ -1,0 +1,21 @@
+"""The assertion helpers reject other failures than the expected one."""
+
+import pytest
+
+from fogactors.errors import ConfigError
+from tests.support.errors import Mentions, raises
+
+
+def test_data_matches_in_any_order():
+    assert Mentions(("slots", 2)) == "first line\nFound 2. Increase slots."
+
+
+@pytest.mark.parametrize("text", ["slots", "slots 120", "slots 0.2", "slots 2.5", "max_slots 2", "slots\n2", None])
+def test_partial_data_does_not_match(text):
+    assert text != Mentions("slots", 2)
+
+
+@pytest.mark.parametrize("error", [ConfigError("slots"), ConfigError("cpu", code="duplicate")])
+def test_raises_checks_fields_and_data(error):
+    with pytest.raises(AssertionError), raises(ConfigError, "slots", code="duplicate"):
+        raise error
