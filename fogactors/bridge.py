@@ -92,7 +92,8 @@ class LoopCall(Generic[T]):
             if self._started.cancel():
                 raise ConfigError(
                     "the service runs in another event loop, which is blocked; move blocking code, such as a "
-                    "synchronous test client, to a thread"
+                    "synchronous test client, to a thread",
+                    code="deadlock",
                 ) from None
         finally:
             self._started.cancel()

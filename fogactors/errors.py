@@ -7,16 +7,33 @@ the code that understands them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+ErrorCode = Literal[
+    "deadlock",  # The call would block the event loop or the handler that it waits for.
+    "dropped",  # A full mailbox discarded a message that it had accepted.
+    "duplicate",  # It is already registered, open or running.
+    "expired",  # The dead letter has exceeded the stream's retention.
+    "in_use",  # Another process uses the data directory.
+    "invalid_name",  # The name, type or pattern is malformed.
+    "no_consumer",  # The service has a queue, but no server is running.
+    "no_queue",  # The service has no queue.
+    "replaced",  # The dead letter stream was deleted and created again.
+]
+
 
 class FogError(Exception):
-    """Something went wrong in fogactors."""
+    """Something went wrong in fogactors.
 
-    def __init__(self, message: str | None = None) -> None:
+    Attributes:
+        code: A stable identifier of the cause, if the error's type covers several causes; otherwise `None`.
+    """
+
+    def __init__(self, message: str | None = None, *, code: ErrorCode | None = None) -> None:
+        self.code = code
         super().__init__(message if message is not None else (type(self).__doc__ or "").strip().splitlines()[0])
 
 

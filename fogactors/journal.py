@@ -388,7 +388,7 @@ def copy(folder: Path, target: Path) -> int:
     if not source.is_file():
         raise ConfigError(f"{folder} has no journal of `fogactors up --data`")
     if copied.exists():
-        raise ConfigError(f"{target} has a journal already; name a new folder")
+        raise ConfigError(f"{target} has a journal already; name a new folder", code="duplicate")
     try:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
@@ -425,7 +425,7 @@ def _lock(folder: Path) -> Any:
     if not lock(file):
         owner = file.read() or "another one"
         file.close()
-        raise ConfigError(f"{folder} is in use by process {owner}; stop that, or name another folder")
+        raise ConfigError(f"{folder} is in use by process {owner}; stop that, or name another folder", code="in_use")
     file.truncate(0)
     file.write(str(os.getpid()))
     file.flush()

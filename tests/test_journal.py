@@ -17,6 +17,7 @@ from fogactors.store import Keyspace, MemoryStore
 from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from tests.bus.support import Inbox
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -191,7 +192,7 @@ async def test_a_full_disk_is_an_error_for_publishers_and_passes(tmp_path):
         connection: sqlite3.Connection = life.journal._connection
         pages = connection.execute("PRAGMA page_count").fetchone()[0]
         connection.execute(f"PRAGMA max_page_count = {pages + 2}")
-        with pytest.raises(BusError, match="cannot be written: database or disk is full"):
+        with raises(BusError, "database or disk is full"):
             await life.bus.publish("x", "k", Message(b"x" * 100_000))
         with pytest.raises(BusError, match="disk is full"):
             await life.bus.publish("x", "k", Message(b"refused at once"))
@@ -245,7 +246,7 @@ async def test_a_backup_of_a_journal_in_use_has_all_messages(tmp_path):
     async with Life(tmp_path / "data") as life:
         await life.bus.publish("x", "k", Message(b"one"))
         assert copy(tmp_path / "data", tmp_path / "copy") > 0
-        with pytest.raises(ConfigError, match="has a journal already"):
+        with raises(ConfigError, code="duplicate"):
             copy(tmp_path / "data", tmp_path / "copy")
     async with Life(tmp_path / "copy") as life:
         assert [each.body for each in await life.take("q", 1)] == [b"one"]
@@ -270,9 +271,9 @@ async def test_a_journal_of_the_first_version_is_brought_up_to_date(tmp_path):
 
 async def test_a_folder_has_one_process_and_no_newer_version(tmp_path):
     async with Journal.open(tmp_path):
-        with pytest.raises(ConfigError, match="is in use by process"):
+        with raises(ConfigError, code="in_use"):
             await Journal.open(tmp_path).__aenter__()
     with closing(sqlite3.connect(tmp_path / NAME)) as connection:
         connection.execute("PRAGMA user_version = 99")
-    with pytest.raises(ConfigError, match="newer version"):
+    with raises(ConfigError, "version"):
         await Journal.open(tmp_path).__aenter__()

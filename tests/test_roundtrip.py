@@ -1,6 +1,5 @@
 """Senders reject values that would change when decoded by their annotation."""
 
-import re
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from pydantic import BaseModel, Field, SecretStr
 
 from fogactors import Context, Service
 from fogactors.errors import RemoteError, ScheduleError, TaskArgumentError, TaskFailed, TaskResultError, WireError
+from tests.support.errors import raises
 
 ID = UUID(int=7)
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -97,36 +97,34 @@ def test_model_with_aliases_is_accepted():
 @pytest.mark.parametrize("hint", [Any, dict, dict[str, list] | None], ids=str)
 def test_untyped_value_is_rejected_with_path_and_fix(hint, value):
     name = type(value).__name__
-    with pytest.raises(
-        TaskArgumentError, match=rf"value\['a'\]\[1\]: {name} would arrive as \w+; annotate it as {name}"
-    ):
+    with raises(TaskArgumentError, "value['a'][1]", name):
         task_taking(hint).call({"a": [0, value]})
 
 
 @pytest.mark.parametrize(
     ("hint", "value", "message"),
     [
-        (dict, {1: "a"}, "value: int keys would arrive as str; annotate it as dict[int, ...]"),
-        (dict, {1: "a", "1": "b"}, "value[1]: this field would be lost"),
-        (dict[str, int], {ID: 1}, "UUID keys would arrive as str"),
+        (dict, {1: "a"}, ("value", "str", "dict[int, ...]")),
+        (dict, {1: "a", "1": "b"}, "value[1]"),
+        (dict[str, int], {ID: 1}, ("UUID", "str")),
         (dict, {"a": [float("nan")]}, "argument 'value' at a[0]: NaN"),
-        (Order, GiftOrder(1), "value['message']: this field would be lost"),
-        (set[Order], {GiftOrder(1)}, "GiftOrder would arrive as Order"),
-        (Order, Order(1, {"status": HTTPStatus.OK}), "value['extra']['status']: HTTPStatus would arrive as int"),
-        (Order, {"status": 1, "typo": 2}, "value['typo']: this field would be lost"),
-        (Row, {"id": 1, "name": "a"}, "value['name']: this field would be lost"),
-        (set, {ID}, "UUID would arrive as str"),
-        (set, {HTTPStatus.OK}, "HTTPStatus would arrive as int"),
-        (set[tuple], {(b"x",)}, "tuple would arrive with a different value"),
-        (str, b"x", "bytes would arrive as str"),
-        (bytes, "abcd", "str would arrive as bytes"),
-        (float, 2**53 + 1, "int would arrive as float"),
-        (Login, Login(password="secret"), "value['password']: SecretStr would arrive with a different value"),
-        (Login, Login(extra=NOW), "value['extra']: datetime would arrive as str"),
+        (Order, GiftOrder(1), "value['message']"),
+        (set[Order], {GiftOrder(1)}, ("GiftOrder", "Order")),
+        (Order, Order(1, {"status": HTTPStatus.OK}), ("value['extra']['status']", "HTTPStatus", "int")),
+        (Order, {"status": 1, "typo": 2}, "value['typo']"),
+        (Row, {"id": 1, "name": "a"}, "value['name']"),
+        (set, {ID}, ("UUID", "str")),
+        (set, {HTTPStatus.OK}, ("HTTPStatus", "int")),
+        (set[tuple], {(b"x",)}, "tuple"),
+        (str, b"x", ("bytes", "str")),
+        (bytes, "abcd", ("str", "bytes")),
+        (float, 2**53 + 1, ("int", "float")),
+        (Login, Login(password="secret"), ("value['password']", "SecretStr")),
+        (Login, Login(extra=NOW), ("value['extra']", "datetime")),
     ],
 )
 def test_lossy_argument_is_rejected(hint, value, message):
-    with pytest.raises(TaskArgumentError, match=re.escape(message)):
+    with raises(TaskArgumentError, message):
         task_taking(hint).call(value)
 
 
@@ -159,14 +157,14 @@ def test_lossless_argument_is_accepted(hint, value):
 
 
 def test_flow_step_arguments_are_checked():
-    with pytest.raises(TaskArgumentError, match="bytes would arrive as str"):
+    with raises(TaskArgumentError, "bytes", "str"):
         task_taking(dict).partial(value={"scan": b"x"})
 
 
 def test_schedule_arguments_are_checked():
     take = task_taking(dict)
     take.service.every(minutes=1, args={"value": {"scan": b"x"}})(take)
-    with pytest.raises(ScheduleError, match="bytes would arrive as str"):
+    with raises(ScheduleError, "bytes", "str"):
         take.service.schedules.declared()
 
 
@@ -176,7 +174,7 @@ async def count(filters: dict) -> dict:
 
 @pytest.mark.asyncio
 async def test_call_arguments_are_checked():
-    with pytest.raises(WireError, match="bytes would arrive as str"):
+    with raises(WireError, "bytes", "str"):
         await Service("shop").rpc(count).call({"scan": b"x"})
 
 
@@ -185,7 +183,7 @@ async def test_call_reply_is_checked():
     shop = Service("shop")
     remote = shop.rpc(count)
     async with shop.testing():
-        with pytest.raises(RemoteError, match="result: int keys would arrive as str"):
+        with raises(RemoteError, "result", "int", "str"):
             await remote.call({})
 
 
@@ -194,7 +192,7 @@ async def test_task_result_is_checked():
     shop = Service("shop")
     task = shop.task(count)
     async with shop.testing():
-        with pytest.raises(TaskResultError, match="result: int keys would arrive as str"):
+        with raises(TaskResultError, "result", "int", "str"):
             await (await task.submit({})).result(30)
 
 
@@ -207,7 +205,7 @@ async def test_step_result_is_checked():
         await ctx.step("count", count, {})
 
     async with shop.testing():
-        with pytest.raises(TaskFailed, match="result: int keys would arrive as str"):
+        with raises(TaskFailed, "result", "int", "str"):
             await (await report.submit()).result(30)
 
 

@@ -170,7 +170,7 @@ class Facade(Generic[A]):
         """
         loop = current()
         if _within.get() is self and self._held is None:
-            raise ConfigError(f"{self!r} is being connected, and waits for the code that uses it here")
+            raise ConfigError(f"{self!r} is being connected, and waits for the code that uses it here", code="deadlock")
         with self._lock:
             held = self._held
             if held is not None and held.loop is loop and held.error is None and not held.is_closing:
@@ -188,7 +188,9 @@ class Facade(Generic[A]):
             ConfigError: it was called in a handler, and would wait for it. Call `stop()` there.
         """
         if _within.get() is self:
-            raise ConfigError(f"{self!r}: disconnect() in a handler would wait for that handler; call stop() there")
+            raise ConfigError(
+                f"{self!r}: disconnect() in a handler would wait for that handler; call stop() there", code="deadlock"
+            )
         check_thread()
         with self._lock:
             held = self._held
@@ -240,7 +242,9 @@ class Facade(Generic[A]):
         """Provide a wait that ends by signals and with the connection."""
         held = self._connected()
         if _within.get() is self:
-            raise ConfigError(f"{self!r}: {what} in a handler would never return; call it in the main thread")
+            raise ConfigError(
+                f"{self!r}: {what} in a handler would never return; call it in the main thread", code="deadlock"
+            )
         wait = StopWaiter(f"{what} of {self!r}")
         with wait.listening():
             self._waits.add(wait)

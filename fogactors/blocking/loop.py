@@ -127,7 +127,8 @@ def check_thread() -> None:
     if in_event_loop():
         raise ConfigError(
             "this would block the event loop that runs in this thread: use the classes of `fogactors` with "
-            "`async with` there, or call it in a thread (anyio.to_thread.run_sync)"
+            "`async with` there, or call it in a thread (anyio.to_thread.run_sync)",
+            code="deadlock",
         )
 
 

@@ -223,7 +223,9 @@ async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
     """Yield the directory for the instance file of `--memory`, and no journal."""
     directory = memory_directory()
     if other := running_instance(directory / INSTANCE_FILE):
-        raise ConfigError(f"`fogactors up --memory` is already running in this directory as process {other.pid}")
+        raise ConfigError(
+            f"`fogactors up --memory` is already running in this directory as process {other.pid}", code="in_use"
+        )
     yield directory, None
 
 

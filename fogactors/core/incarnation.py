@@ -152,7 +152,11 @@ class Incarnation:
 
     def _overflowed(self, dropped: Any, total: int) -> None:
         if type(dropped) is Ask:
-            dropped.fail(MailboxFull(f"{self.ref.path}: its mailbox is full; the question was dropped as the oldest"))
+            dropped.fail(
+                MailboxFull(
+                    f"{self.ref.path}: its mailbox is full; the question was dropped as the oldest", code="dropped"
+                )
+            )
         if total & (total - 1) == 0:  # a power of two: a flood of messages must not become a flood of events
             self._emit(MailboxOverflow, policy=self.spec.overflow, total=total)
 

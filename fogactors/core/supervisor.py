@@ -474,7 +474,7 @@ class Supervisor(Actor[Any]):
     async def _add(self, spec: ChildSpec | SupervisorSpec) -> Ref[Any]:
         validate(spec, self.ctx.path)
         if any(child.spec.id == spec.id for child in self.children):
-            raise SpecError(f"{self.ctx.path} has a child {spec.id!r} already")
+            raise SpecError(f"{self.ctx.path} has a child {spec.id!r} already", code="duplicate")
         child = self._new_child(spec)
         self.children.append(child)
         try:

@@ -103,7 +103,7 @@ class ActorSystem:
             raise StartFailed(f"{spec.id}: the actor system has failed: {self._failure}") from self._failure
         ref = self.ref(spec.id)
         if any(root.ref is ref for root in self._roots):  # including one that is starting, stopping or stuck
-            raise StartFailed(f"{spec.id} is running already")
+            raise StartFailed(f"{spec.id} is running already", code="duplicate")
         root = next_incarnation(spec, ref, self)
         self._roots.append(root)
         self._tasks.start_soon(root.run, self._on_root_exit, name=spec.id)

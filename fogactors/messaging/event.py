@@ -68,7 +68,8 @@ def check_event_type(event_type: str) -> None:
     """Check the type of an event. Raises `ConfigError`."""
     if not _fits(_TYPE, event_type, NAME_LIMIT):
         raise ConfigError(
-            f"an event's type is words with dots between them, as service.entity.action, not {event_type!r:.60}"
+            f"an event's type is words with dots between them, as service.entity.action, not {event_type!r:.60}",
+            code="invalid_name",
         )
 
 
@@ -76,14 +77,15 @@ def check_pattern(pattern: str) -> None:
     """Check the pattern of a subscription. Raises `ConfigError`."""
     if not _fits(_PATTERN, pattern, NAME_LIMIT):
         raise ConfigError(
-            f"a pattern is words with dots between them, * for one and # for any number, not {pattern!r:.60}"
+            f"a pattern is words with dots between them, * for one and # for any number, not {pattern!r:.60}",
+            code="invalid_name",
         )
 
 
 def check_group(group: str) -> None:
     """Check the name of a group. Raises `ConfigError`."""
     if not _fits(_GROUP, group, GROUP_LIMIT):
-        raise ConfigError(f"a group is one word of letters, digits, - and _, not {group!r:.60}")
+        raise ConfigError(f"a group is one word of letters, digits, - and _, not {group!r:.60}", code="invalid_name")
 
 
 def _fits(pattern: re.Pattern[str], text: object, limit: int) -> bool:

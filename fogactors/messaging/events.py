@@ -291,7 +291,9 @@ class EventBus(Connected, EventBusOptions):
         try:
             await self.session.start(child(id_, self.session.bus, spec), timeout=self.connect_timeout_s)
         except SpecError as error:
-            raise SpecError(f"{self.source} reads {name} already; one event bus reads a queue once") from error
+            raise SpecError(
+                f"{self.source} reads {name} already; one event bus reads a queue once", code="duplicate"
+            ) from error
         subscription = self._subscriptions[id_] = Subscription(self, id_, pattern, group, name, is_ours, spec.stats)
         return subscription
 

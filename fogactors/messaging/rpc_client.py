@@ -30,6 +30,7 @@ from fogactors.errors import (
     BusUnavailable,
     CallLost,
     CallTimeout,
+    ErrorCode,
     FogError,
     NoSuchService,
     QueueMissing,
@@ -187,7 +188,7 @@ class RPCClient(Connected):
             try:
                 await session.publish(self.exchange, service, message, timeout=left)
             except Unroutable as error:
-                raise NoSuchService(f"call of {service}: nobody serves it: it has no queue; start a server") from error
+                raise _no_server_error(service, "no_queue") from error
             except BusUnavailable as error:
                 if not error.sent:
                     raise
@@ -294,7 +295,7 @@ class _Replies(ConcurrentConsumer):
             now = self.ctx.now()
             late = [call for call in self._client.calls.values() if call.check_at <= now]
             for service in {call.service for call in late}:
-                missing = ""
+                missing = None
                 with suppress(BusError):
                     missing = await _missing(self._session, service)
                 for call in late:
@@ -304,19 +305,20 @@ class _Replies(ConcurrentConsumer):
                             call.resolve(_no_server_error(service, missing))
 
 
-async def _missing(session: Session, service: str) -> str:
-    """Say why nobody serves a service; empty when somebody does, or when this user may not look. Raises `BusError`."""
+async def _missing(session: Session, service: str) -> ErrorCode | None:
+    """Return why a service is not served; `None` if it is, or if this user may not check. Raises `BusError`."""
     try:
         info = await session.bus.inspect(service_queue(service))
     except QueueMissing:
-        return "it has no queue"
+        return "no_queue"
     except AccessRefused:
-        return ""
-    return "" if info.consumers else "its queue has no consumer"
+        return None
+    return None if info.consumers else "no_consumer"
 
 
-def _no_server_error(service: str, reason: str) -> NoSuchService:
-    return NoSuchService(f"call of {service}: nobody serves it: {reason}; start a server for it")
+def _no_server_error(service: str, code: ErrorCode) -> NoSuchService:
+    reason = "it has no queue" if code == "no_queue" else "its queue has no consumer"
+    return NoSuchService(f"call of {service}: nobody serves it: {reason}; start a server for it", code=code)
 
 
 def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any:

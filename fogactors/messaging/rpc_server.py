@@ -77,7 +77,8 @@ def check_service(name: str) -> str:
     """Return the name. Raises `ConfigError` when it cannot be a service's."""
     if not isinstance(name, str) or not _SERVICE.fullmatch(name):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ConfigError(
-            f"{name!r} cannot be a service: use letters, digits and . _ : - (at most 200), a letter or digit first"
+            f"{name!r} cannot be a service: use letters, digits and . _ : - (at most 200), a letter or digit first",
+            code="invalid_name",
         )
     return name
 
@@ -162,7 +163,9 @@ class RPCServer(Connected, RPCServerOptions):
             ConfigError: the function cannot be a service, or the service has a handler.
         """
         if self._handler is not None:
-            raise ConfigError(f"{self.service} has a handler, {self._handler.name}; a service has one")
+            raise ConfigError(
+                f"{self.service} has a handler, {self._handler.name}; a service has one", code="duplicate"
+            )
         self._handler = RequestHandler(fn, by_name=by_name)
         return fn
 

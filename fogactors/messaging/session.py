@@ -230,7 +230,7 @@ class Connected:
             ConfigError: a URL is invalid, or the object is open already.
         """
         if self._session is not None:
-            raise ConfigError(f"{self!r} is open already; use it, or make another one")
+            raise ConfigError(f"{self!r} is open already; use it, or make another one", code="duplicate")
         async with AsyncExitStack() as stack:
             self._session = await self._open(stack)
             self._stack = stack.pop_all()

@@ -184,7 +184,8 @@ class TaskQueue(Connected, TaskQueueOptions):
         if not _NAME.fullmatch(name) or name.endswith((".high", ".low")):
             raise ConfigError(
                 f"{name!r:.120} cannot be a task queue: use letters, digits and . _ : - (at most 100), "
-                "and do not end with .high or .low, which are its bands"
+                "and do not end with .high or .low, which are its bands",
+                code="invalid_name",
             )
         if self.priority not in ("bands", "levels"):
             raise ConfigError(f"{name}: priority is 'bands' or 'levels', not {self.priority!r}")
@@ -392,7 +393,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             handler.ready()
         session = self.session
         if self._works:
-            raise SpecError(f"{self.name} is worked on already; one task queue works once")
+            raise SpecError(f"{self.name} is worked on already; one task queue works once", code="duplicate")
         config = ExecutorConfig(
             node=self.source,
             tier=self.name,
@@ -456,9 +457,13 @@ def _single_tier(name: str, slots: int) -> Tiers:
 def check_task_type(task_type: str) -> None:
     """Check the type of a task. Raises `ConfigError`."""
     if not isinstance(task_type, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise ConfigError(f"the type of a task is text, as in `@queue.handler('report')`, not {task_type!r}")
+        raise ConfigError(
+            f"the type of a task is text, as in `@queue.handler('report')`, not {task_type!r}", code="invalid_name"
+        )
     if not task_type or len(task_type.encode()) > TYPE_LIMIT or any(each.isspace() for each in task_type):
-        raise ConfigError(f"the type of a task is a word of at most {TYPE_LIMIT} bytes, not {task_type!r:.60}")
+        raise ConfigError(
+            f"the type of a task is a word of at most {TYPE_LIMIT} bytes, not {task_type!r:.60}", code="invalid_name"
+        )
 
 
 class Handlers(Registry):
@@ -480,7 +485,7 @@ class Handlers(Registry):
         """Register a handler. Raises `ConfigError`."""
         check_task_type(task_type)
         if task_type in self._tasks:
-            raise ConfigError(f"{self._queue} has a handler of {task_type} already; a type has one")
+            raise ConfigError(f"{self._queue} has a handler of {task_type} already; a type has one", code="duplicate")
         if time_limit is not None and not (0 < time_limit < math.inf and time_limit <= self._longest_s):
             raise ConfigError(
                 f"{self._queue}: the time limit of {task_type} must be above 0 and at most {self._longest_s:g} s, "

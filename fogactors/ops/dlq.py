@@ -195,13 +195,15 @@ class StreamReader:
         if found is None:
             raise DeadLetterMissing(
                 f"dead letter {entry.id!r}: the stream {DLQ_STREAM} no longer has its body; `fogactors dlq purge` "
-                "removes it from the index"
+                "removes it from the index",
+                code="expired",
             )
         letter = _letter(found)
         if letter is None or letter.id != entry.id:
             raise DeadLetterMissing(
                 f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has another message at its offset; was the stream "
-                "deleted? `fogactors dlq purge` removes it from the index"
+                "deleted? `fogactors dlq purge` removes it from the index",
+                code="replaced",
             )
         return letter
 

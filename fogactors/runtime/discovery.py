@@ -204,7 +204,7 @@ def forget(service: str = "") -> list[Path]:
     if (found := find(service)) is None:
         return []
     if running := running_instance(found):
-        raise ConfigError(f"`fogactors up` is still running as process {running.pid}; stop it first")
+        raise ConfigError(f"`fogactors up` is still running as process {running.pid}; stop it first", code="in_use")
     directories = {*_project_directories(Path()), *_link_directories(_target(Path(_project_of(found))))}
     links = (link for each in directories for link in (each / INSTANCE_FILE, *_all_service_links(each)))
     removed = sorted(link for link in links if link.is_symlink() and _target(link) == _target(found))

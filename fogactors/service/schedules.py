@@ -89,7 +89,7 @@ class Schedules:
             if known := self._declared.get(schedule_id):
                 is_reloaded = known[0].name == task.name and known[0].fn is not task.fn
                 if not is_reloaded:
-                    raise ScheduleError("it exists already; give this one a name with name='...'")
+                    raise ScheduleError("it exists already; give this one a name with name='...'", code="duplicate")
             # The arguments are encoded later, because their types may be defined below the task.
             self._declared[schedule_id] = task, args, make_timing(cron, options)
 
@@ -109,7 +109,10 @@ class Schedules:
 
     def _id(self, name: str) -> str:
         if not _NAME.fullmatch(name):
-            raise ScheduleError(f"{name!r:.120} cannot be a schedule: use at most 100 letters, digits and _ . : @ -")
+            raise ScheduleError(
+                f"{name!r:.120} cannot be a schedule: use at most 100 letters, digits and _ . : @ -",
+                code="invalid_name",
+            )
         return f"{self._service.name}/{name}"
 
     def _find(self, name: str) -> TaskDef[..., Any]:
@@ -151,4 +154,4 @@ def _named(schedule_id: str) -> Generator[None]:
     try:
         yield
     except (ScheduleError, TaskError, WireError) as error:
-        raise ScheduleError(f"schedule {schedule_id}: {error}") from None
+        raise ScheduleError(f"schedule {schedule_id}: {error}", code=error.code) from None

@@ -135,7 +135,10 @@ class Service:
 
     def __init__(self, name: str, *, url: str | None = None, store: str | None = None) -> None:
         if not _NAME.fullmatch(name):
-            raise ConfigError(f"{name!r:.80} cannot be a service: use lower-case letters, digits, - and _ (at most 50)")
+            raise ConfigError(
+                f"{name!r:.80} cannot be a service: use lower-case letters, digits, - and _ (at most 50)",
+                code="invalid_name",
+            )
         self.name = name
         self.url = url
         self.store = store
@@ -251,7 +254,9 @@ class Service:
         check_pattern(pattern)
         check_group(group := group or self.name)
         if any((each.pattern, each.group) == (pattern, group) for each in self.event_handlers):
-            raise ConfigError(f"{group} has a handler of {pattern} already; give this one a group: group='...'")
+            raise ConfigError(
+                f"{group} has a handler of {pattern} already; give this one a group: group='...'", code="duplicate"
+            )
         policy = retry if isinstance(retry, RetryPolicy) else replace(EVENT_RETRY, attempts=1 + retry)
         options = {"retry": policy, "concurrency": concurrency, "timeout": time_limit}
 
@@ -285,7 +290,9 @@ class Service:
         def define(fn: Callable[..., Any]) -> RemoteFunction[..., Any, Any]:
             function = RemoteFunction[..., Any, Any](fn, self.name, name, self._call, concurrency)
             if function.name in self.functions:
-                raise ConfigError(f"there is a call {function.name} already; give this one a name with name='...'")
+                raise ConfigError(
+                    f"there is a call {function.name} already; give this one a name with name='...'", code="duplicate"
+                )
             self.functions[function.name] = function
             return function
 

@@ -515,7 +515,8 @@ class Registry:
         if known is not None and (known.module, known.qualname) != (definition.module, definition.qualname):
             raise TaskDefinitionError(
                 f"task {definition.name}: {known.module}.{known.qualname} has this name already; "
-                f"give {definition.module}.{definition.qualname} another one with @task(name=...)"
+                f"give {definition.module}.{definition.qualname} another one with @task(name=...)",
+                code="duplicate",
             )
         self._tasks[definition.name] = definition
 

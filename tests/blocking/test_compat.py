@@ -20,6 +20,7 @@ from fogactors.blocking import (
 )
 from fogactors.errors import CallTimeout, ConfigError, NoSuchService, QueueMissing, Unroutable
 from tests.blocking.support import DEADLINE_S, Heard, Worker, word
+from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 
 
@@ -68,7 +69,7 @@ def test_records_survive_a_json_round_trip(record):
 
 
 def test_old_and_new_keyword_cannot_be_combined():
-    with pytest.raises(TypeError, match="multiple values for argument 'url'"):
+    with raises(TypeError, "url"):
         EventBus("memory://", rabbitmq_url="memory://")
 
 
@@ -115,7 +116,7 @@ def test_two_handlers_both_receive_an_event(backend, name, is_named):
 def test_start_consuming_rejects_an_unknown_queue(name):
     with EventBus(f"memory://{name}") as bus:
         bus.subscribe("a", Heard().add, "audit")
-        with pytest.raises(ConfigError, match="no subscription to queue 'aud'"):
+        with raises(ConfigError, "aud"):
             bus.start_consuming("aud")
 
 

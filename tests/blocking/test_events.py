@@ -18,6 +18,7 @@ from fogactors.blocking import Event, EventBus, correlated, correlation_id
 from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, WireError
 from fogactors.timings import Timings
 from fogactors.wire import Policy, Queue
+from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 
 from .conftest import BlockingBackend
@@ -113,7 +114,7 @@ def test_stop_lets_start_consuming_return_after_running_handlers(backend: Blocki
         consuming.end()
         assert heard.all == [1]
         bus.publish(f"{s}.two", 2)  # it is still connected, and nobody reads
-        with pytest.raises(ConfigError, match="nothing is subscribed"):
+        with raises(ConfigError, "subscribe()"):
             bus.start_consuming()
         bus.subscribe(f"{s}.#", heard.add, group="audit")
         assert heard.wait(2)[1].data == 2
@@ -184,7 +185,7 @@ def test_a_handler_may_publish_while_it_is_disconnected(backend: BlockingBackend
         go.set()
         leaving.end()
         assert heard.wait(1)[0].data == 7
-        with pytest.raises(ConfigError, match="is disconnected"):
+        with raises(ConfigError, "connect()"):
             bus.publish(f"{s}.two")
 
 
@@ -194,7 +195,7 @@ def test_a_handler_may_stop_it_and_publish_but_not_disconnect(backend: BlockingB
 
         def handle(event: Event[Any]) -> None:
             for call in (bus.disconnect, bus.start_consuming):
-                with pytest.raises(ConfigError, match="in a handler"):
+                with raises(ConfigError, code="deadlock"):
                     call()
             heard.add((event.data, correlation_id(), bus.publish(f"{s}.told", event.data).causation_id))
             bus.stop()
@@ -302,7 +303,7 @@ def test_publish_accepts_the_properties_of_pika():
         pika = SimpleNamespace(delivery_mode=2, correlation_id="request-7")
         assert bus.publish("a.b", properties=pika).correlation_id == "request-7"
         assert bus.publish("a.b", correlation_id="mine", properties=pika).correlation_id == "mine"
-        with pytest.raises(ConfigError, match="delivery_mode is 2"):
+        with raises(ConfigError, "delivery_mode", 2):
             bus.publish("a.b", properties=SimpleNamespace(delivery_mode=1, correlation_id=None))
 
 
@@ -314,13 +315,13 @@ def test_what_cannot_be_is_said_at_once():
 
     with EventBus(f"memory://{word()}", "shop") as bus:
         for each in (handle, Handler()):
-            with pytest.raises(ConfigError, match="plain functions"):
+            with raises(ConfigError, "async"):
                 bus.subscribe("#", each)
-        with pytest.raises(ConfigError, match="cannot handle events"):
+        with raises(ConfigError, "lambda"):
             bus.subscribe("#", lambda: None)  # pyright: ignore
     with pytest.raises(ConfigError, match="dedup_window_s"):
         EventBus(dedup_window_s=-1)
-    with pytest.raises(ConfigError, match="begins with"):
+    with raises(ConfigError, "amqp://"):
         EventBus("http://localhost").connect()
     with pytest.raises(TopologyMismatch, match="topology apply"):
         EventBus(f"memory://{word()}", exchange="kitty.events").connect()

@@ -17,6 +17,7 @@ from fogactors.blocking.facade import StopWaiter
 from fogactors.blocking.loop import LoopThread, current
 from fogactors.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
+from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 
 from .conftest import BlockingBackend
@@ -58,7 +59,7 @@ def test_calls_after_disconnect_say_that_it_is_disconnected():
             facade.connect()
             facade.disconnect()
         for each in calls:
-            with pytest.raises(ConfigError, match=r"is disconnected; call connect\(\) to use it again"):
+            with raises(ConfigError, "connect()"):
                 each()
 
 
@@ -90,7 +91,7 @@ def no_exchange(kind: str, url: str, exchange: str) -> None:
 @pytest.mark.parametrize("kind", ["events", "tasks", "caller", "server"])
 def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(backend: BlockingBackend, kind: str):
     exchange = f"{word()}.nowhere"
-    with pytest.raises(TopologyMismatch, match=rf"exchange '?{exchange}.*run `fogactors topology apply`") as raised:
+    with raises(TopologyMismatch, exchange, "fogactors topology apply") as raised:
         no_exchange(kind, backend.url, exchange)
     assert_one_line(raised.value)
 
@@ -99,12 +100,12 @@ def test_a_missing_exchange_is_an_error_that_names_the_command_to_run(backend: B
 async def test_blocking_calls_are_refused_in_a_thread_with_an_event_loop():
     bus, client, server = facades()
     for facade in (bus, client, server):
-        with pytest.raises(ConfigError, match="would block the event loop"):
+        with raises(ConfigError, code="deadlock"):
             facade.connect()
     await anyio.to_thread.run_sync(bus.connect)
-    with pytest.raises(ConfigError, match="would block the event loop"):
+    with raises(ConfigError, code="deadlock"):
         bus.publish("a.b")
-    with pytest.raises(ConfigError, match="would block the event loop"):
+    with raises(ConfigError, code="deadlock"):
         bus.disconnect()
     assert bus.is_connected
     assert (await anyio.to_thread.run_sync(bus.publish, "a.b")).event_type == "a.b"

@@ -20,6 +20,7 @@ from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import AccessRefused, BusUnavailable, FogError
 from tests.integration.fog import Services
 from tests.integration.own import Own
+from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 
 from .conftest import BlockingBackend
@@ -44,7 +45,7 @@ def test_connect_waits_for_a_broker_that_is_down_and_no_longer_than_it_should(ra
     rabbit.down()
     for facade in facades(rabbit.url, 0.5):
         began = time.monotonic()
-        with pytest.raises(BusUnavailable, match=r"waited 0\.5 s") as raised:
+        with raises(BusUnavailable, 0.5) as raised:
             facade.connect()
         assert 0.4 < time.monotonic() - began < 5
         assert_one_line(raised.value)

@@ -7,6 +7,8 @@ import signal
 
 import pytest
 
+from tests.support.errors import Mentions
+
 from .programs import Programs
 
 CONSUMER = """
@@ -91,7 +93,7 @@ def test_a_second_signal_ends_it_at_once(programs: Programs, number: signal.Sign
         except AssertionError:
             continue
     assert started.end() == code
-    assert "stopped at once by a second signal" in started.said
+    assert started.said == Mentions("signal")
     assert "done" not in started.lines
 
 
@@ -280,7 +282,7 @@ def test_calls_end_when_the_loops_thread_dies_and_connect_starts_a_new_one(progr
     said = started.said  # as a whole: several threads write, and a line may end behind the next
     assert said.count("the event loop ends unexpectedly, and with it all connections") == 1
     assert said.count("the event loop has stopped") == 5, said
-    assert "EventBus of shop has lost its connection for good" in said
+    assert said == Mentions("EventBus", "shop", "connect()")
     assert "over" in said
 
 
@@ -305,11 +307,11 @@ RUN = """
             3,
             "program0: 127.0.0.1:1: Connection refused (waited 0.3 s)",
         ),
-        ("EventBus('http://localhost').connect()", 2, "program0: a broker's URL begins with"),
+        ("EventBus('http://localhost').connect()", 2, ("program0", "amqp://")),
         (
             "bus = EventBus('memory://'); bus.disconnect(); bus.publish('a')",
             2,
-            "program0: EventBus of program0 is disconn",
+            ("program0:", "connect()"),
         ),
         ("raise RemoteError('KeyError', 'tin')", 1, "program0: KeyError: tin"),
         ("raise KeyboardInterrupt", 130, ""),
@@ -319,7 +321,7 @@ def test_run_ends_a_program_with_one_line_and_an_exit_code(programs: Programs, b
     started = programs.start(RUN.replace("{body}", body))
     assert started.end() == code, started.said
     assert len(started.lines) == (1 if says else 0), started.said
-    assert started.said.startswith(says)
+    assert started.said == Mentions(says)
 
 
 def test_run_leaves_a_bug_its_traceback(programs: Programs):

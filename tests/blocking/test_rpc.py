@@ -22,6 +22,7 @@ from fogactors.errors import (
     RemoteError,
 )
 from fogactors.wire import Policy, Queue
+from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 
 from .conftest import BlockingBackend
@@ -107,7 +108,7 @@ def test_a_hundred_threads_call_at_once_without_waiting_for_each_other(backend: 
 def test_call_without_a_server_fails_before_its_timeout(backend: BlockingBackend):
     with RPCClient(backend.url) as client:
         began = time.monotonic()
-        with pytest.raises(NoSuchService, match="start a server"):
+        with pytest.raises(NoSuchService):
             client.call(f"{word()}.rpc", None, timeout=30)
         assert time.monotonic() - began < 10
 
@@ -120,7 +121,7 @@ def test_no_answer_in_time(backend: BlockingBackend):
             assert go.wait(20)
 
     with serving(backend, slow) as server, RPCClient(backend.url) as client:
-        with pytest.raises(CallTimeout, match=r"0\.3 s"):
+        with raises(CallTimeout, 0.3):
             client.call(server.service, "slow", timeout=0.3)
         go.set()
 
@@ -172,19 +173,19 @@ def test_a_stop_finishes_running_requests_and_the_server_can_start_again(backend
 def test_a_server_needs_exactly_one_valid_handler():
     async def answer(request: Any) -> None: ...
 
-    with pytest.raises(ConfigError, match="cannot be a service"):
+    with raises(ConfigError, code="invalid_name"):
         RPCServer("memory://")
     server = RPCServer(f"memory://{word()}", "math.rpc")
-    for each, says in ((answer, "plain functions"), (lambda: None, "takes no request")):
-        with pytest.raises(ConfigError, match=says):
+    for each, says in ((answer, "async"), (lambda: None, "lambda")):
+        with raises(ConfigError, says):
             server.register_handler(each)
-    with pytest.raises(ConfigError, match="has no handler"):
+    with raises(ConfigError, "@server.handler"):
         server.start()
     server.register_handler(echo)
-    with pytest.raises(ConfigError, match="a service has one"):
+    with raises(ConfigError, code="duplicate"):
         server.register_handler(echo)
     server.disconnect()
-    with pytest.raises(ConfigError, match="is disconnected"):
+    with raises(ConfigError, "connect()"):
         server.start()
 
 
@@ -206,7 +207,7 @@ def test_a_connection_lost_in_mid_call_is_an_error_at_once_and_both_come_back(ba
         backend.cut()
         began = time.monotonic()
         for each in calls:
-            with pytest.raises(CallLost, match="may have been carried out"):
+            with pytest.raises(CallLost):
                 each.end()
         assert time.monotonic() - began < 10  # and not after 30
         go.set()

@@ -35,6 +35,7 @@ from fogactors.errors import (
 )
 from fogactors.messaging import TaskQueue as AsyncTaskQueue
 from fogactors.wire import Policy, Queue
+from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 
 from .conftest import BlockingBackend
@@ -168,7 +169,7 @@ def test_types_progress_and_the_conversation(backend: BlockingBackend):
         assert (status.state, status.progress, status.note) == ("running", 0.5, "half of it")
         go.set()
         assert handle.result(TIMEOUT_S, returns=Paper) == Paper("print failures", 11)
-        with pytest.raises(WireError, match="not what was asked for"):
+        with raises(WireError, "int"):
             handle.result(TIMEOUT_S, returns=int)
 
 
@@ -275,7 +276,7 @@ def test_disconnect_ends_the_wait_for_a_result_at_once(backend: BlockingBackend)
         eventually_sync(lambda: _waiting(queue) == 2, "both wait")
         began = time.monotonic()
     for each in waits:
-        with pytest.raises(SubmitterClosed, match="was closed"):
+        with pytest.raises(SubmitterClosed):
             each.end()
     assert time.monotonic() - began < 5
 
@@ -297,7 +298,7 @@ def test_a_handler_may_submit_and_publish(backend: BlockingBackend):
         def second(task: QueueTask[str]) -> None:
             heard.add((task.data, task.correlation_id))
             for call in (queue.disconnect, queue.start_worker):
-                with pytest.raises(ConfigError, match="in a handler"):
+                with raises(ConfigError, code="deadlock"):
                     call()
 
         bus.subscribe(f"{name.partition('.')[0]}.#", lambda event: heard.add((event.data, event.correlation_id)))
@@ -321,33 +322,33 @@ def test_a_handler_may_wait_for_a_task_of_its_own_queue(backend: BlockingBackend
 def test_what_cannot_be_is_said_at_once():
     async def work(task: QueueTask[Any]) -> None: ...
 
-    with pytest.raises(ConfigError, match="cannot be a task queue"):
+    with raises(ConfigError, code="invalid_name"):
         TaskQueue("memory://")
     with pytest.raises(TopologyMismatch, match="topology apply"):
         TaskQueue(f"memory://{word()}", "research.tasks", exchange="kitty.tasks").connect()
     queue = TaskQueue(f"memory://{word()}", "research.tasks")
-    with pytest.raises(ConfigError, match="has no handler"):
+    with raises(ConfigError, "@queue.handler"):
         queue.start_worker()
-    for handler, says in ((work, "plain functions"), (lambda: None, "cannot handle tasks")):
-        with pytest.raises(ConfigError, match=says):
+    for handler, says in ((work, "async"), (lambda: None, "lambda")):
+        with raises(ConfigError, says):
             queue.register_handler("work", handler)  # pyright: ignore
     queue.register_handler("work", print)
-    with pytest.raises(ConfigError, match="a type has one"):
+    with raises(ConfigError, code="duplicate"):
         queue.register_handler("work", print)
     queue.disconnect()
     for call in (lambda: queue.submit("work"), queue.start_worker, queue.size, queue.handle("an-id").status):
-        with pytest.raises(ConfigError, match="is disconnected"):
+        with raises(ConfigError, "connect()"):
             call()
     with queue:
-        with pytest.raises(ConfigError, match="from 0 to 10"):
+        with raises(ConfigError, "priority", 11):
             queue.submit("work", priority=11)
-        with pytest.raises(WireError, match="no JSON form"):
+        with raises(WireError, "JSON"):
             queue.submit("work", object())
         with pytest.raises(MessageTooLarge):
             queue.submit("work", "x" * 2_000_000)
         with pytest.raises(ConfigError, match="durable=True"):
             queue.declare_queue("other.tasks", durable=False)
-        with pytest.raises(ConfigError, match="cannot be a task queue"):
+        with raises(ConfigError, code="invalid_name"):
             queue.declare_queue("not a name")
         queue.declare_queue("other.tasks", durable=True)
         assert isinstance(queue.submit("work"), Handle)

@@ -8,6 +8,7 @@ import pytest
 
 from fogactors.bus.hosts import Hosts, parse_hosts
 from fogactors.errors import ConfigError
+from tests.support.errors import raises
 
 
 def test_one_host_and_what_is_left_out():
@@ -23,7 +24,7 @@ def test_several_hosts_ports_addresses_and_quoted_parts():
 def test_tls_options_are_kept_and_others_are_refused():
     hosts = parse_hosts("amqps://u:p@fog1/v?cafile=/run/ca.pem&no_verify_ssl=1")
     assert (hosts.vhost, hosts.options) == ("v", (("cafile", "/run/ca.pem"), ("no_verify_ssl", "1")))
-    with pytest.raises(ConfigError, match="takes only cafile"):
+    with raises(ConfigError, "cafile"):
         parse_hosts("amqp://fog1/v?heartbeat=5")
 
 

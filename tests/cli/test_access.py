@@ -8,6 +8,7 @@ import pytest
 
 from fogactors import cli
 from fogactors.cli.common import state
+from tests.support.errors import Mentions
 
 PASSWORD = "open sesame"  # noqa: S105
 
@@ -38,7 +39,7 @@ def test_show_says_what_each_user_may_do(fog):
     assert (code, err) == (0, "")
     lines = out.splitlines()
     assert lines[lines.index("worker1: tier-executor") + 1] == r"  configure  ^(ctl\.worker1\..*)$"
-    assert "worker2: tier-executor (no password: not made)" in lines
+    assert Mentions("worker2", "tier-executor", "password") in lines
     assert r"  binds      replies.topic ^(reply\.submitter\..+)$" in lines
     assert PASSWORD not in out
 
@@ -72,7 +73,7 @@ def test_redis_acl_is_a_file_for_redis_with_those_who_have_a_password(fog):
 def test_a_file_that_would_lock_everybody_out_is_not_made(fog):
     code, out, err = fog("access", "redis-acl")
     assert (code, out) == (2, "")
-    assert err.startswith("fogactors: no user of [users] has a password, so nobody could log in; set FOGACTORS_USERS__")
+    assert err == Mentions("[users]", "FOGACTORS_USERS__")
 
 
 def test_check_shows_where_a_password_comes_from_and_not_what_it_is(fog):

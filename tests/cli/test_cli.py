@@ -15,6 +15,7 @@ import pytest
 from fogactors import cli
 from fogactors.cli.common import state
 from fogactors.tasks.task import Registry, default_registry, task
+from tests.support.errors import Mentions
 from tests.support.polling import eventually_sync
 
 TASKS = """
@@ -99,29 +100,29 @@ def test_a_task_that_kills_its_worker_is_given_up(fog, here):
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["submit", "{m}.ad", "-i", "{m}"], "no task is named '{m}.ad' (did you mean "),
+        (["submit", "{m}.ad", "-i", "{m}"], "{m}.ad"),
         (["submit", "{m}.add", "-i", "{m}", "a=x"], "argument 'a': Expected `int`, got `str`"),
         (["submit", "{m}.add", "-i", "{m}"], "missing"),
-        (["submit", "{m}.add", "-i", "{m}", "a=1", "c=1"], "unknown argument `c`"),
-        (["submit", "{m}.add", "-i", "{m}", "a"], "an argument is KEY=VALUE, got 'a'"),
-        (["submit", "{m}.add", "-i", "{m}", "--args", "[1]"], "--args must be a JSON object"),
-        (["submit", "{m}.add", "-i", "{m}", "--args", "{{"], "--args is not JSON"),
+        (["submit", "{m}.add", "-i", "{m}", "a=1", "c=1"], "`c`"),
+        (["submit", "{m}.add", "-i", "{m}", "a"], ("KEY=VALUE", "'a'")),
+        (["submit", "{m}.add", "-i", "{m}", "--args", "[1]"], ("--args", "JSON object")),
+        (["submit", "{m}.add", "-i", "{m}", "--args", "{{"], ("--args", "JSON")),
         (
             ["submit", "{m}.add", "-i", "{m}", "a=1", "--priority", "urgent"],
-            "'urgent' is not one of",
+            "urgent",
         ),
-        (["submit", "{m}.add", "-i", "{m}", "a=1", "--tier", "huge"], "there is no tier 'huge'"),
-        (["submit", "x.y", "-i", "no_such_module"], "cannot import no_such_module: ModuleNotFoundError"),
-        (["run", "tier-executer"], "there is no role 'tier-executer' (did you mean tier-executor?); the roles are:"),
-        (["run", "tier-executor"], "name the tier that this executor is to serve with --tier: light, medium, heavy"),
-        (["run", "tier-executor", "--tier", "huge"], "there is no tier 'huge'; [tiers] has: light, medium, heavy"),
-        (["submit", "{m}.add", "-i", "{m}", "a=1", "--key", ""], "idempotency_key must be text of 1 to 200 characters"),
-        (["submit", "{m}.add", "-i", "{m}", "a=1", "--no-wait"], "[bus] url is memory://, so the task would end with"),
-        (["up", "no_such_module:shop"], "cannot import 'no_such_module': ModuleNotFoundError"),
-        (["up", "--data", "here", "--memory"], "--data and --memory contradict each other"),
-        (["tree", "nobody"], "there is no role 'nobody'"),
-        (["cancel", "a-1"], "there is no broker to ask"),
-        (["where", "a-1"], "there is no broker to ask"),
+        (["submit", "{m}.add", "-i", "{m}", "a=1", "--tier", "huge"], "huge"),
+        (["submit", "x.y", "-i", "no_such_module"], ("no_such_module", "ModuleNotFoundError")),
+        (["run", "tier-executer"], ("tier-executer", "tier-executor")),
+        (["run", "tier-executor"], ("--tier", "light", "medium", "heavy")),
+        (["run", "tier-executor", "--tier", "huge"], ("huge", "[tiers]", "light", "medium", "heavy")),
+        (["submit", "{m}.add", "-i", "{m}", "a=1", "--key", ""], ("idempotency_key", 200)),
+        (["submit", "{m}.add", "-i", "{m}", "a=1", "--no-wait"], ("[bus] url", "--no-wait")),
+        (["up", "no_such_module:shop"], ("no_such_module", "ModuleNotFoundError")),
+        (["up", "--data", "here", "--memory"], ("--data", "--memory")),
+        (["tree", "nobody"], "nobody"),
+        (["cancel", "a-1"], ("[bus] url", "fogactors up")),
+        (["where", "a-1"], ("[bus] url", "fogactors up")),
         (["--config", "missing.toml", "check"], "missing.toml"),
         (["check", "--nonsense"], "No such option: --nonsense"),
         (["nonsense"], "No such command 'nonsense'"),
@@ -131,13 +132,13 @@ def test_bad_input_is_one_line_and_exit_2(fog, here, words, says):
     code, out, err = fog(*(word.format(m=here) for word in words))
     assert (code, out, len(err.splitlines())) == (2, "", 1), err
     assert err.startswith("fogactors: ")
-    assert says.format(m=here) in err
+    assert err.replace(here, "{m}") == Mentions(says)
 
 
 def test_an_unknown_key_names_file_table_key_and_the_nearest(fog):
     Path("actors.toml").write_text("[executor]\nlook_ahed = 2\n")
     code, _, err = fog("check")
-    assert (code, err) == (2, "fogactors: actors.toml: [executor] look_ahed: unknown key; did you mean look_ahead?\n")
+    assert (code, err) == (2, Mentions("actors.toml", "[executor] look_ahed", "look_ahead"))
 
 
 @pytest.mark.parametrize("words", [["check"], ["run", "dlq-reaper"], ["up"], ["submit", "long.winded"]])
@@ -147,7 +148,7 @@ def test_a_task_that_takes_too_long_is_refused_at_the_start(fog, words, monkeypa
     code, out, err = fog(*words)
     said = " ".join((out + err).split())
     assert code == 2
-    assert "task long.winded: its time_limit of 1741 s is more than the 1740 s that [bus] consumer_timeout_s" in said
+    assert said == Mentions("long.winded", "time_limit", 1741, 1740, "[bus] consumer_timeout_s")
 
 
 def test_check_reports_what_does_not_go_together(fog):
@@ -158,7 +159,7 @@ def test_check_reports_what_does_not_go_together(fog):
     assert {"key": "heartbeat.ttl_s", "value": 59.0, "source": "actors.toml"} in found["values"]
     code, _, err = fog("run", "dlq-reaper")
     assert code == 2
-    assert "heartbeat.ttl_s: 59.0 is less than" in err
+    assert err == Mentions("heartbeat.ttl_s", 59.0)
 
 
 def test_tree_prints_the_specification(fog):
@@ -172,7 +173,7 @@ def test_tree_prints_the_specification(fog):
 def test_debug_shows_the_traceback(fog):
     _, _, err = fog("--debug", "run", "nobody")
     assert "Traceback" in err
-    assert err.splitlines()[-1].startswith("fogactors: there is no role 'nobody'")
+    assert err.splitlines()[-1] == Mentions("fogactors:", "nobody")
 
 
 # -- with signals, so as processes of their own

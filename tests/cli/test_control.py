@@ -13,6 +13,7 @@ from fogactors.runtime.program import Program
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.task import Registry, task
 from fogactors.text import printable
+from tests.support.errors import raises
 
 AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)
 
@@ -21,7 +22,7 @@ AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)
 async def test_a_program_with_a_task_that_takes_too_long_does_not_start():
     registry = Registry()
     task(name="slow", time_limit=7200, registry=registry)(lambda: None)
-    with pytest.raises(ConfigError, match=r"^task slow: its time_limit of 7200 s is more than the 1740 s that \[bus\]"):
+    with raises(ConfigError, "slow", "time_limit", 7200, 1740, "[bus]"):
         async with Program.start(Settings(), (), registry=registry):
             pass
 

@@ -19,6 +19,7 @@ from fogactors.ops.dlq import HistoryEntry, task_of
 from fogactors.tasks.deadletter import entry_of
 from fogactors.wire import encode
 from tests.ops.dlq_support import NOW, letter_of
+from tests.support.errors import Mentions, raises
 
 
 def entry(id_="a-1", **fields):
@@ -56,7 +57,7 @@ def test_exactly_one_way_to_choose(ids, everything, reason):
 def test_several_reasons_are_any_of_them():
     chosen = select("list", None, False, ["failed", "expired"])
     assert chosen.reasons == {"failed", "expired"}
-    with pytest.raises(ConfigError, match=r"--reason must be one of failed, .*; got 'bored'"):
+    with raises(ConfigError, "--reason", "failed", "bored"):
         select("list", None, False, ["failed", "bored"])
 
 
@@ -135,7 +136,7 @@ def test_a_state_says_since_when_and_by_whom(capsys):
 
 def test_history_has_a_line_for_each(capsys):
     out = shown(capsys, letter_of("a-1"), history=[HistoryEntry(NOW, "replayed", 0, "by fogactors dlq")])
-    assert "2030-01-01 12:00:00 UTC  generation 0  replayed  by fogactors dlq" in out
+    assert out == Mentions("2030-01-01 12:00:00 UTC", 0, "replayed", "fogactors dlq")
 
 
 @pytest.mark.parametrize(
@@ -192,7 +193,7 @@ def test_an_editor_that_changes_nothing_or_fails_changes_nothing(editor, script,
 
 def test_an_editor_that_is_not_there_is_named(monkeypatch):
     monkeypatch.setenv("VISUAL", "no-such-editor -w")
-    with pytest.raises(ConfigError, match="'no-such-editor' cannot be run"):
+    with raises(ConfigError, "no-such-editor"):
         commands.in_editor(task_of(letter_of("a")))
 
 

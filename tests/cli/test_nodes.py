@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 from fogactors.cli import app
 from fogactors.cli.nodes import print_heartbeats
 from fogactors.messages import Heartbeat
+from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 
@@ -26,7 +27,7 @@ def test_a_row_says_what_a_tier_may_use_and_what_of_it_is_taken(capsys):
         "node   role                 beat      lag    cpu       memory       running",
         "edge1  tier-executor-light  12 s ago  0 s    0.25/0.5  256/512 MiB        1",
         "hub    dlq-reaper           0 s ago   1.5 s",
-        "hub: this machine's clock is 3600 s behind the store's; set it, e.g. by NTP",
+        Mentions("hub", 3600, "NTP"),
     ]
 
 
@@ -42,4 +43,4 @@ def test_the_embedded_store_has_nobody_to_tell_of(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     left = CliRunner().invoke(app, ["nodes"])
     assert left.exit_code == 2
-    assert left.stderr.startswith("fogactors: there is no broker to ask")
+    assert left.stderr == Mentions("[bus] url", "fogactors up")

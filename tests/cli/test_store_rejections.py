@@ -23,6 +23,7 @@ from fogactors.runtime.program import Program
 from fogactors.testing import EventRecorder
 from fogactors.wire import Topology
 from tests.store.answering import Answering
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -73,9 +74,9 @@ async def test_a_sentinel_starts_its_broker_tells_of_it_and_tries_on(tmp_path: P
             await recorder.wait_for(BrokerStarted, broker=NODE)
             await recorder.wait_for(ClusterSettled, members=(NODE,))
             lost = await recorder.wait_for(HeartbeatLost)
-            assert "Redis refuses: invalid username-password pair" in lost.error
+            assert lost.error == Mentions("Redis", "invalid username-password pair")
             away = await recorder.wait_for(StoreLost)
-            assert "Redis refuses: invalid username-password pair" in away.error
+            assert away.error == Mentions("Redis", "invalid username-password pair")
             redis.answer = takes
             await recorder.wait_for(HeartbeatRecovered)
         assert recorder.of(ShutdownStep)[-1].outcome == "in order"
@@ -99,9 +100,7 @@ async def test_another_role_ends_with_the_same_words_when_the_time_is_over(wait_
     async with Answering.open(refuses) as redis:
         with anyio.fail_after(10), pytest.raises(StoreRejected) as refused:
             await opened(settings(redis, wait_s), anyio.Event())
-    assert str(refused.value) == (
-        "connect to Redis: Redis refuses: invalid username-password pair or user is disabled."
-    )
+    assert str(refused.value) == (Mentions("Redis", "invalid username-password pair"))
     assert (redis.asked > 2) == (wait_s > 0)
 
 

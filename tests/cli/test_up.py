@@ -17,6 +17,7 @@ import pytest
 from fogactors.errors import ConfigError
 from fogactors.runtime.discovery import data_directory
 from tests.cli.test_cli import start, wait_line
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually_sync
 
 TASKS = """
@@ -185,7 +186,7 @@ def test_its_workers_come_back_after_a_restart(up: subprocess.Popen[str], here: 
 
 
 def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Popen[str]):
-    assert f"already running in this directory as process {up.pid}" in fog("up", "--memory")
+    assert fog("up", "--memory") == Mentions(up.pid)
 
 
 # -- with the workers of services
@@ -224,16 +225,12 @@ def test_the_broker_does_not_wait_for_the_resources_of_a_service(here: Path):
 def test_two_services_of_one_name_are_refused(here: Path):
     for module in ("one", "two"):
         (here / f"{module}.py").write_text(SHOP)
-    assert fog("up", "one:shop", "two:shop") == (
-        "fogactors: two services are named shop; they would take each other's tasks\n"
-    )
+    assert fog("up", "one:shop", "two:shop") == (Mentions("fogactors:", "shop"))
 
 
 def test_a_service_with_a_broker_of_its_own_is_refused(here: Path):
     (here / "shop.py").write_text(SHOP.replace('Service("shop")', 'Service("shop", url="amqp://rabbitmq1")'))
-    assert fog("up", "shop:shop") == (
-        "fogactors: service shop specifies a broker with url=; remove that argument, or run `fogactors worker`\n"
-    )
+    assert fog("up", "shop:shop") == (Mentions("shop", "url=", "fogactors worker"))
 
 
 # -- with systemd
@@ -285,23 +282,18 @@ def test_a_second_one_with_the_same_data_names_the_first(data: Path):
         second = start("up", "--no-live")
         _, err = second.communicate(timeout=20)
     assert second.returncode == 2
-    assert err == (
-        f"fogactors: {data} is in use by process {first.pid}; stop that, or name another folder; use --data DIR, or "
-        "--memory to keep nothing\n"
-    )
+    assert err == (Mentions(data, first.pid, "--data", "--memory"))
 
 
 def test_data_that_cannot_be_written_is_one_line_with_the_way_out(data: Path):
     data.parent.parent.touch()  # a file where a folder should be: root may write everywhere else
-    assert fog("up") == (
-        f"fogactors: {data} cannot be used for data: Not a directory; use --data DIR, or --memory to keep nothing\n"
-    )
+    assert fog("up") == (Mentions(data, "Not a directory", "--data", "--memory"))
 
 
 def test_a_user_without_a_home_folder_is_told_the_way_out(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("XDG_DATA_HOME")
     monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError))
-    with pytest.raises(ConfigError, match="no home directory"):
+    with raises(ConfigError, "home"):
         data_directory()
 
 
@@ -314,4 +306,4 @@ def test_it_has_a_broker_of_its_own_whatever_clients_use(here: Path, monkeypatch
 def test_commands_report_a_killed_instance(up: subprocess.Popen[str]):
     up.kill()
     up.wait()
-    assert "this project uses `fogactors up`, which is not running" in fog("ping")
+    assert fog("ping") == Mentions("fogactors up", "fogactors forget")

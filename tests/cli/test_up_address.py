@@ -22,6 +22,7 @@ from fogactors.messaging.session import Session
 from tests.cli.test_cli import wait_line
 from tests.cli.test_up import SHOP, fog, run, running
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.support.errors import Mentions, raises
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +50,7 @@ def test_program_fails_after_up_is_killed(monkeypatch: pytest.MonkeyPatch):
     with running("up", "shop:shop", "--data", "data", until="up is up") as up:
         up.kill()
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
-    assert "BusUnavailable: service shop uses `fogactors up`, which is not running" in run("shop.py")
+    assert run("shop.py") == Mentions("BusUnavailable", "shop", "fogactors up")
     fog("forget", "shop")
     assert "ran in this process" in run("shop.py")
 
@@ -87,12 +88,12 @@ def test_clients_use_the_configured_address_and_password(monkeypatch: pytest.Mon
 def test_unavailable_listen_address_is_an_error():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        assert f"fogactors: cannot listen on {address}: " in fog("up", "--memory", "--listen", address)
+        assert fog("up", "--memory", "--listen", address) == Mentions(address, "--listen")
 
 
 @pytest.mark.parametrize("text", ["", "5672", "host", ":5672", "host:0", "host:70000", "amqp://host:1", "a@host:1"])
 def test_invalid_listen_address_is_rejected(text: str):
-    with pytest.raises(ConfigError, match="--listen must be HOST:PORT"):
+    with raises(ConfigError, "--listen", "HOST:PORT"):
         parse_address(text)
 
 

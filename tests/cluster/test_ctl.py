@@ -11,6 +11,7 @@ import pytest
 
 from fogactors.cluster.ctl import Ctl, CtlFailed, Status
 from fogactors.testing.kit import eventually
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -50,7 +51,7 @@ async def test_a_cluster_status_is_parsed(tmp_path):
 async def test_a_failure_has_its_kind(tmp_path, output, kind):
     (tmp_path / "answer").write_text(output)
 
-    with pytest.raises(CtlFailed, match="ended with 69: Error") as caught:
+    with raises(CtlFailed, 69, "Error") as caught:
         await ctl(tmp_path, f"cat {tmp_path}/answer; exit 69").status()
 
     assert caught.value.kind == kind
@@ -68,7 +69,7 @@ async def test_a_failure_message_contains_the_reason(tmp_path, output, reason):
     (tmp_path / "answer").write_text(output)
     with pytest.raises(CtlFailed) as caught:
         await ctl(tmp_path, f"cat {tmp_path}/answer; exit 69").drain(5)
-    assert str(caught.value) == f"rabbitmq-upgrade drain ended with 69: {reason}"
+    assert str(caught.value) == Mentions("rabbitmq-upgrade drain", 69, reason)
 
 
 async def test_users_are_listed_with_their_tags(tmp_path):
@@ -115,12 +116,12 @@ async def test_grow_repeats_until_each_queue_and_stream_has_a_replica(tmp_path):
 async def test_a_queue_that_does_not_grow_is_an_error(tmp_path):
     (tmp_path / "answer").write_text('[{"name": "tasks.normal", "type": "quorum", "members": ["rabbit@b"]}]')
 
-    with pytest.raises(CtlFailed, match=r"tasks\.normal: no replica on rabbit@a yet"):
+    with raises(CtlFailed, "tasks.normal", "rabbit@a"):
         await ctl(tmp_path, f'case "$*" in *list_queues*) cat {tmp_path}/answer;; esac').grow("/fog")
 
 
 async def test_unexpected_output_is_shown_in_the_error(tmp_path):
-    with pytest.raises(CtlFailed, match="expected JSON, got 'hello'"):
+    with raises(CtlFailed, "JSON", "hello"):
         await ctl(tmp_path, "echo hello").status()
 
 
@@ -128,7 +129,7 @@ async def test_a_hanging_tool_is_killed_with_its_children(tmp_path):
     pid = tmp_path / "pid"
     hung = ctl(tmp_path, f"sleep 1000 & echo $! > {pid}.new; mv {pid}.new {pid}; wait")
 
-    with pytest.raises(CtlFailed, match=r"no answer within 1 s") as caught:
+    with raises(CtlFailed, 1, kind="timeout") as caught:
         await hung.run("rabbitmqctl", "status", timeout=1.0)
 
     assert caught.value.kind == "timeout"

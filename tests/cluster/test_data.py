@@ -10,6 +10,7 @@ from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.cluster.data import DataDir
 from fogactors.cluster.server import environment, install_cookie, write_inetrc
 from fogactors.errors import ConfigError
+from tests.support.errors import raises
 
 NODE = "rabbit@a"
 
@@ -131,7 +132,7 @@ def test_erlang_listens_only_on_the_network_of_the_nodes(tmp_path):
 
 def test_a_host_without_an_address_on_the_nodes_network_is_refused(tmp_path):
     config = ClusterConfig(node=NODE, nodes=(NODE,), data_dir=str(tmp_path), network="240.0.0.0/24")
-    with pytest.raises(ConfigError, match=r"this host has no address in 240\.0\.0\.0/24"):
+    with raises(ConfigError, "240.0.0.0/24"):
         environment(config, {})
 
 

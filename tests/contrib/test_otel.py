@@ -19,6 +19,7 @@ from fogactors.errors import MessageTooLarge, RemoteError
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.tracing import parse
 from fogactors.testing import eventually
+from tests.support.errors import Mentions
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 PARENT = f"00-{TRACE}-{SPAN}-01"
@@ -178,7 +179,7 @@ def test_only_the_otel_module_needs_opentelemetry():
     program += "; import fogactors.contrib.otel"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "ok\n"
-    assert done.stderr.endswith("install the extra [otel]\n")
+    assert done.stderr == Mentions("[otel]")
 
 
 # -- with OpenTelemetry

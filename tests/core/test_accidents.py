@@ -9,10 +9,11 @@ from fogactors.core import Actor, ActorExited, ActorStarted, ChildSpec, ChildStu
 from fogactors.errors import ChildStuckError, StartFailed
 from fogactors.testing import Crash, Shield
 from tests.panics import PanicException
+from tests.support.errors import raises
 
 
 async def test_a_child_that_shields_itself_is_reported_and_nothing_takes_its_place(tree, script):
-    with pytest.raises(ChildStuckError, match="root/b was cancelled and did not end"):  # noqa: PT012
+    with raises(ChildStuckError, "root/b"):
         async with tree:
             await tree.grow(script.child("a"), script.child("b", shutdown_s=1), strategy="one_for_all")
             await tree["b"].tell(Shield(100))
@@ -33,7 +34,7 @@ async def test_a_start_that_shields_itself_is_stuck(tree):
                 await anyio.sleep(60)
 
     async with tree:
-        with pytest.raises(StartFailed, match=r"root did not come up within 4 s"):
+        with raises(StartFailed, "root", 4):
             await tree.grow(ChildSpec(id="a", factory=Shielded, start_s=1))
     assert starts == [1]
     assert {event.path for event in tree.recorder.of(ChildStuck)} == {"root/a", "root"}

@@ -6,6 +6,7 @@ import pytest
 from fogactors.core import Actor, ActorExited, ChildSpec, StopChild
 from fogactors.errors import ActorDead, AskTimeout, RemoteError
 from fogactors.testing import Crash, Hang, Return
+from tests.support.errors import Mentions, raises
 
 
 async def turns():
@@ -123,7 +124,7 @@ async def test_an_ask_times_out(tree, script):
         await tree.grow(script.child("a", shutdown_s=0))
         error, took = await asked(tree["a"], Hang(), timeout=0.05)
         assert isinstance(error, AskTimeout)
-        assert str(error) == "root/a did not answer Hang within 0.05 s"
+        assert str(error) == Mentions("root/a", "Hang", 0.05)
         assert 0.05 <= took < 5
 
 
@@ -156,13 +157,13 @@ async def test_abandoned_asks_are_not_handled(tree, gate):
 async def test_messages_to_an_actor_that_is_down_raise(tree, script):
     async with tree:
         await tree.grow(script.child("a", restart="temporary"))
-        with pytest.raises(ActorDead, match="root/nobody is not started"):
+        with raises(ActorDead, "root/nobody"):
             await tree["nobody"].tell("hello")
         ref = tree["a"]
         ref.stop()
         await tree.recorder.wait_for(ActorExited, path="root/a")
         for call in (ref.tell, ref.ask):
-            with pytest.raises(ActorDead, match="root/a is stopped"):
+            with raises(ActorDead, "root/a", "stopped"):
                 await call("hello")
         with pytest.raises(ActorDead):
             ref.tell_nowait("hello")

@@ -8,6 +8,7 @@ import pytest
 from fogactors.core import ActorExited, ActorStarted, Events, SubscriberFailed
 from fogactors.testing import Crash, EventRecorder, FakeClock, IgnoreStop, Script, run_virtual
 from tests.panics import PanicException
+from tests.support.errors import raises
 
 
 class Occurred:
@@ -169,7 +170,7 @@ def test_run_virtual_fails_a_deadlock_at_once():
 
 def test_without_trio_the_error_says_what_to_do(monkeypatch):
     monkeypatch.setitem(sys.modules, "trio.testing", None)
-    with pytest.raises(RuntimeError, match="virtual time needs trio; install it with: pip install trio"):
+    with raises(RuntimeError, "pip install trio"):
         run_virtual(anyio.sleep_forever)
 
 
@@ -178,5 +179,5 @@ def test_fake_clock():
     assert clock() == 10
     assert clock.advance(2.5) == 12.5
     assert clock() == 12.5
-    with pytest.raises(ValueError, match="time does not run backwards"):
+    with raises(ValueError, -1):
         clock.advance(-1)

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from fogactors.core import Backoff, Intensity
 from fogactors.errors import SpecError
+from tests.support.errors import raises
 
 
 @pytest.mark.parametrize(
@@ -71,15 +72,15 @@ def test_delays_stay_within_the_jitter_also_after_long_outages(tries, jitter, se
 @pytest.mark.parametrize(
     ("make", "problem"),
     [
-        (lambda: Intensity(-1, 5), "restart intensity must not be negative, got -1"),
-        (lambda: Intensity(1, 0), "restart period must be more than 0 s, got 0"),
-        (lambda: Intensity(1, float("nan")), "restart period must be more than 0 s"),
-        (lambda: Backoff(0, 1), "backoff needs 0 < first_s <= max_s, got 0 and 1"),
-        (lambda: Backoff(2, 1), "backoff needs 0 < first_s <= max_s, got 2 and 1"),
-        (lambda: Backoff(factor=0.5), "backoff factor must be at least 1, got 0.5"),
-        (lambda: Backoff(jitter=1.5), "backoff jitter must be within 0 and 1, got 1.5"),
+        (lambda: Intensity(-1, 5), ("intensity", -1)),
+        (lambda: Intensity(1, 0), ("period", 0)),
+        (lambda: Intensity(1, float("nan")), ("period", "nan")),
+        (lambda: Backoff(0, 1), (0, "first_s", "max_s", 1)),
+        (lambda: Backoff(2, 1), (0, "first_s", "max_s", 2, 1)),
+        (lambda: Backoff(factor=0.5), ("factor", 0.5)),
+        (lambda: Backoff(jitter=1.5), ("jitter", 1.5)),
     ],
 )
 def test_wrong_numbers_are_refused(make, problem):
-    with pytest.raises(SpecError, match=problem):
+    with raises(SpecError, problem):
         make()

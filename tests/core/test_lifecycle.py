@@ -18,6 +18,7 @@ from fogactors.core import (
 )
 from fogactors.errors import ActorDead, RestartIntensityExceeded, SpecError, StartFailed
 from fogactors.testing import Crash, EventRecorder, Hang, IgnoreStop, ScriptedError
+from tests.support.errors import raises
 
 
 def three_levels(script, **options):
@@ -85,7 +86,7 @@ async def test_an_error_in_the_body_leaves_as_it_is(tree, script):
 
 async def test_a_root_that_is_killed_ends_the_system(tree, script):
     """Nothing restarts a root, so the body must learn of its end."""
-    with pytest.raises(ActorDead, match="root was killed"):  # noqa: PT012
+    with raises(ActorDead, "root", "killed"):
         async with tree:
             root = await tree.grow(script.child("a"))
             root.kill()
@@ -99,7 +100,7 @@ async def test_a_root_that_is_stopped_ends_alone(tree, script):
         await tree.stop(root)
         assert script.ids("stopped") == ["a"]
         assert await other.ask("hello") == "hello"
-        with pytest.raises(ActorDead, match="root is not a root"):
+        with raises(ActorDead, "root"):
             await tree.stop(root)
         await tree.grow(script.child("a"))
         assert await tree["a"].ask("hello") == "hello"
@@ -149,9 +150,7 @@ async def test_a_failed_start_stops_the_earlier_siblings_in_reverse(tree, script
     async with tree:
         children = three_levels(script)
         script["e"].fail_starts = 1
-        with pytest.raises(
-            StartFailed, match=r"root/middle did not come up.*root/middle/e.*told to fail its start"
-        ) as raised:
+        with raises(StartFailed, "root/middle", "root/middle/e", "ScriptedError") as raised:
             await tree.grow(*children)
         assert script.ids("started") == list("abcd")
         assert script.ids("stopped") == list("dcba")
@@ -164,7 +163,7 @@ async def test_a_failed_start_stops_the_earlier_siblings_in_reverse(tree, script
 
 async def test_a_start_that_takes_too_long_fails(tree, script):
     async with tree:
-        with pytest.raises(StartFailed, match=r"root/b did not come up within 2 s"):
+        with raises(StartFailed, "root/b", 2):
             await tree.grow(script.child("a"), script.child("b", start_takes_s=60, start_s=2))
         assert anyio.current_time() < 3
         assert script.ids("stopped") == ["a"]
@@ -176,7 +175,7 @@ async def test_a_restart_that_takes_too_long_is_a_failed_restart(tree, script):
         script["a"].start_takes_s = 60
         await tree["a"].tell(Crash())
         await anyio.sleep(1)
-        with pytest.raises(ActorDead, match="root/a is starting"):
+        with raises(ActorDead, "root/a", "starting"):
             await tree["a"].tell("hello")
         await anyio.sleep(2)
         script["a"].start_takes_s = 0
@@ -230,12 +229,12 @@ async def test_a_root_is_not_started_twice_at_once(tree, script):
         spec = script.child("a", start_takes_s=1, stop_takes_s=1)
         group.start_soon(tree.start, spec)
         await anyio.sleep(0.5)
-        with pytest.raises(StartFailed, match="a is running already"):
+        with raises(StartFailed, code="duplicate"):
             await tree.start(spec)
         await anyio.sleep(1)
         tree.ref("a").stop()
         await anyio.sleep(0.5)
-        with pytest.raises(StartFailed, match="a is running already"):
+        with raises(StartFailed, code="duplicate"):
             await tree.start(spec)
 
 
@@ -296,20 +295,20 @@ async def test_asks_time_out_during_a_shutdown(tree, script):
 @pytest.mark.parametrize(
     ("child", "problem"),
     [
-        ({"id": ""}, "a child's id must be a word"),
-        ({"id": "a/b"}, "a child's id must be a word without '/', got 'a/b'"),
-        ({"restart": "always"}, "restart must be one of permanent, transient, temporary, got 'always'"),
-        ({"factory": None}, "factory must be a function"),
-        ({"start_s": 0}, "start_s must be more than 0, got 0"),
-        ({"shutdown_s": -1}, "shutdown_s must be at least 0 and finite, got -1"),
-        ({"shutdown_s": float("inf")}, "shutdown_s must be at least 0 and finite"),
-        ({"mailbox": 0}, "mailbox must hold at least 1 message, got 0"),
-        ({"overflow": "grow"}, "overflow must be one of block, reject, drop_oldest, got 'grow'"),
+        ({"id": ""}, ("id", "''")),
+        ({"id": "a/b"}, ("id", "a/b")),
+        ({"restart": "always"}, ("restart", "permanent", "transient", "temporary", "always")),
+        ({"factory": None}, "factory"),
+        ({"start_s": 0}, ("start_s", 0)),
+        ({"shutdown_s": -1}, ("shutdown_s", 0, -1)),
+        ({"shutdown_s": float("inf")}, ("shutdown_s", "inf")),
+        ({"mailbox": 0}, ("mailbox", 0)),
+        ({"overflow": "grow"}, ("overflow", "block", "reject", "drop_oldest", "grow")),
     ],
 )
 async def test_a_wrong_spec_is_refused_before_anything_starts(tree, script, child, problem):
     async with tree:
-        with pytest.raises(SpecError, match=problem):
+        with raises(SpecError, problem):
             await tree.grow(script.child("first"), ChildSpec(**{"id": "a", "factory": Actor, **child}))
     assert script.journal == []
 
@@ -317,26 +316,26 @@ async def test_a_wrong_spec_is_refused_before_anything_starts(tree, script, chil
 @pytest.mark.parametrize(
     ("policy", "problem"),
     [
-        ({"strategy": "all"}, "root: strategy must be one of one_for_one, one_for_all, rest_for_one, got 'all'"),
-        ({"exceeded": "ignore"}, "root: exceeded must be one of escalate, pause, got 'ignore'"),
-        ({"restart": "never"}, "root: restart must be one of"),
+        ({"strategy": "all"}, ("root", "strategy", "one_for_one", "one_for_all", "rest_for_one", "all")),
+        ({"exceeded": "ignore"}, ("root", "exceeded", "escalate", "pause", "ignore")),
+        ({"restart": "never"}, ("root", "restart", "never")),
     ],
 )
 async def test_a_wrong_policy_is_refused(tree, policy, problem):
     async with tree:
-        with pytest.raises(SpecError, match=problem):
+        with raises(SpecError, problem):
             await tree.grow(**policy)
 
 
 async def test_an_actor_without_a_spec_is_refused():
     async with ActorSystem() as system:
-        with pytest.raises(SpecError, match="start a ChildSpec or a SupervisorSpec, not <class"):
+        with raises(SpecError, "ChildSpec", "SupervisorSpec", "Actor"):
             await system.start(Actor)
 
 
 async def test_duplicate_child_ids_are_refused(tree, script):
     async with tree:
-        with pytest.raises(SpecError, match="root: two children have the id 'a'"):
+        with raises(SpecError, "root", "'a'"):
             await tree.grow(script.child("a"), script.child("a"))
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from fogactors.core import Actor, ActorExited, ChildSpec, MailboxOverflow, MessagesDiscarded
 from fogactors.errors import ActorDead, MailboxFull
+from tests.support.errors import raises
 
 
 async def turns():
@@ -24,7 +25,7 @@ async def test_block_waits_and_is_first_come_first_served(tree, gate):
             group.start_soon(ref.tell, number)
             await turns()
         assert ref.queued == 2
-        with pytest.raises(MailboxFull, match=r"root/gate: its mailbox is full \(2 messages\)"):
+        with raises(MailboxFull, "root/gate", 2):
             ref.tell_nowait("x")
         assert await gate.open(10) == list(range(10))
 
@@ -100,7 +101,7 @@ async def test_drop_oldest_loses_the_oldest_and_answers_a_question_that_it_drops
         dropped = []
 
         async def ask():
-            with pytest.raises(MailboxFull, match="the question was dropped as the oldest"):
+            with raises(MailboxFull, code="dropped"):
                 await ref.ask("question")
             dropped.append("question")
 

@@ -8,6 +8,7 @@ import pytest
 
 from fogactors.core import Actor, ActorSystem, ChildSpec, Intensity, SupervisorSpec
 from fogactors.errors import RestartIntensityExceeded, StartFailed
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio_loops
 
@@ -43,7 +44,7 @@ async def test_a_failure_reaches_the_task_that_closes(tree):
     await tree["fragile"].tell("boom")
     while tree.tree():  # noqa: ASYNC110
         await anyio.sleep(0.001)
-    with pytest.raises(StartFailed, match="the actor system has failed: root: fragile needed more than 0 restarts"):
+    with raises(StartFailed, "root", "fragile", 0):
         await tree.start(ChildSpec(id="late", factory=Actor))
     with pytest.raises(RestartIntensityExceeded):
         await in_another_task(stack.aclose)
@@ -67,5 +68,5 @@ def test_a_loop_that_ends_with_an_open_system_warns_and_does_not_hang():
         system = await ActorSystem().__aenter__()
         await system.start(SupervisorSpec(id="root", children=(ChildSpec(id="a", factory=Actor),)))
 
-    with pytest.warns(ResourceWarning, match="the event loop ended before the actor system was closed"):
+    with pytest.warns(ResourceWarning, match=r"actor system"):
         asyncio.run(asyncio.wait_for(forget(), 5))

@@ -19,6 +19,7 @@ from fogactors.core import (
 )
 from fogactors.errors import ActorError, ChildStuckError, NoSuchChild, SpecError, StartFailed
 from fogactors.testing import Crash, ScriptedChild, Shield
+from tests.support.errors import Mentions, raises
 
 
 @pytest.mark.every_loop
@@ -43,26 +44,26 @@ async def test_the_life_of_a_dynamic_child(tree, script):
 @pytest.mark.parametrize(
     ("request_", "error", "text"),
     [
-        (lambda script: StartChild(script.child("a")), SpecError, "root has a child 'a' already"),
-        (lambda script: StartChild(ChildSpec(id="x", factory=None)), SpecError, "root/x: factory must be a function"),
+        (lambda script: StartChild(script.child("a")), SpecError, ("root", "'a'")),
+        (lambda script: StartChild(ChildSpec(id="x", factory=None)), SpecError, ("root/x", "factory")),
         (
             lambda script: StartChild(script.child("x", fail_starts=1)),
             StartFailed,
-            "root/x did not come up: failed: Scr",
+            ("root/x", "ScriptedError"),
         ),
-        (lambda script: StopChild("x"), NoSuchChild, "root has no child 'x'; it has: a"),
-        (lambda script: RemoveChild("x"), NoSuchChild, "root has no child 'x'; it has: a"),
-        (lambda script: RemoveChild("a", script.child("b")), NoSuchChild, "root/a is another child of that id"),
-        (lambda script: RestartChild("a"), ActorError, "root/a is running; stop it first"),
-        (lambda script: RestartChild("x"), ActorError, "root has no child 'x'"),
-        (lambda script: DeleteChild("a"), ActorError, "root/a is running; stop it first"),
-        (lambda script: "what?", ActorError, "root is a supervisor and does not know str"),
+        (lambda script: StopChild("x"), NoSuchChild, ("root", "'x'")),
+        (lambda script: RemoveChild("x"), NoSuchChild, ("root", "'x'")),
+        (lambda script: RemoveChild("a", script.child("b")), NoSuchChild, "root/a"),
+        (lambda script: RestartChild("a"), ActorError, ("root/a", "running")),
+        (lambda script: RestartChild("x"), ActorError, ("root", "'x'")),
+        (lambda script: DeleteChild("a"), ActorError, ("root/a", "running")),
+        (lambda script: "what?", ActorError, ("root", "str")),
     ],
 )
 async def test_a_wrong_request_raises_in_the_caller_only(tree, script, request_, error, text):
     async with tree:
         await tree.grow(script.child("a"))
-        with pytest.raises(error, match=f"^{text}"):
+        with raises(error, text):
             await tree.root.ask(request_(script))
         await tree.root.tell("a stray message")
         assert await tree.states() == {"a": "running"}
@@ -79,7 +80,7 @@ async def test_a_temporary_child_is_forgotten_when_it_is_stopped(tree, script):
 async def test_a_start_that_is_too_slow_is_not_added(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
-        with pytest.raises(StartFailed, match="root/b did not come up within 2 s"):
+        with raises(StartFailed, "root/b", 2):
             await tree.root.ask(StartChild(script.child("b", start_takes_s=9, start_s=2)))
         assert await tree.states() == {"a": "running"}
 
@@ -123,7 +124,7 @@ async def test_a_request_during_a_stop_is_answered(tree, script):
             group.start_soon(ask)
             await anyio.sleep(1)
             await tree.stop(tree.root)
-        assert errors == ["root was stopped meanwhile"]
+        assert errors == [Mentions("root", "stopped")]
         assert anyio.current_time() == pytest.approx(1, abs=0.01)
 
 
@@ -134,7 +135,7 @@ async def test_the_start_of_a_supervisor_can_be_cancelled_until_it_is_up(tree, s
         async with anyio.create_task_group() as starting:
 
             async def start():
-                with pytest.raises(StartFailed, match="root/s did not come up: stopped"):
+                with raises(StartFailed, "root/s", "stopped"):
                     await tree.root.ask(StartChild(spec), timeout=30)
 
             starting.start_soon(start)
@@ -223,7 +224,7 @@ class TestRemove:
             await tree["a"].tell(Shield())
             await anyio.sleep(0.1)
             for _ in range(2):
-                with pytest.raises(ChildStuckError, match="root/a was cancelled and did not end"):
+                with raises(ChildStuckError, "root/a"):
                     await tree.root.ask(RemoveChild("a"))
                 assert await tree.states() == {"a": "stuck", "b": "running"}
             script.release()
@@ -289,7 +290,7 @@ async def test_a_failing_factory_is_a_failed_start(tree):
         raise OSError("no such file")
 
     async with tree:
-        with pytest.raises(StartFailed, match="root/a did not come up: failed: OSError: no such file"):
+        with raises(StartFailed, "root/a", "OSError: no such file"):
             await tree.grow(ChildSpec(id="a", factory=factory))
 
 

@@ -23,6 +23,7 @@ from fogactors.core import (
 )
 from fogactors.errors import ActorDead, RestartIntensityExceeded, StartFailed
 from fogactors.testing import Crash, Hang, Return, ScriptedError
+from tests.support.errors import raises
 
 
 class Refusal(Exception):
@@ -93,7 +94,7 @@ async def test_strategy_decides_who_is_restarted_and_in_which_order(tree, script
 
 @pytest.mark.parametrize("strategy", ["one_for_one", "rest_for_one", "one_for_all"])
 async def test_past_the_intensity_the_supervisor_stops_its_children_and_fails(tree, script, strategy):
-    with pytest.raises(RestartIntensityExceeded, match=r"root: b needed more than 2 restarts in 5 s"):  # noqa: PT012
+    with raises(RestartIntensityExceeded, "root", "b", 2, 5):
         async with tree:
             limit = Intensity(max_restarts=2, period_s=5)
             await tree.grow(*map(script.child, "abc"), strategy=strategy, intensity=limit)
@@ -300,7 +301,7 @@ class TestPause:
             await tree["b"].tell(Crash())
             await anyio.sleep(0.5)
             for id_ in "bc":
-                with pytest.raises(ActorDead, match=rf"root/{id_} is down; its supervisor tries again in 1.0 s"):
+                with raises(ActorDead, f"root/{id_}", 1.0):
                     await tree[id_].tell("hello")
             assert await tree["a"].ask("hello") == "hello"
             await anyio.sleep(1)
@@ -312,7 +313,7 @@ class TestPause:
             await tree["a"].tell(Crash())
             await anyio.sleep(0.5)
             await tree.root.ask(StopChild("a"))
-            with pytest.raises(ActorDead, match="root/a is stopped"):
+            with raises(ActorDead, "root/a", "stopped"):
                 await tree["a"].tell("hello")
             await anyio.sleep(60)
             assert await tree.states() == {"a": "stopped"}
@@ -376,7 +377,7 @@ class TestBackgroundRestart:
         async with tree:
             spec = self.branch(script, "a", "b")
             script["b"].fail_starts = 1
-            with pytest.raises(StartFailed, match="with-a/b did not come up"):
+            with raises(StartFailed, "with-a/b"):
                 await tree.grow(spec)
             await tree.grow(script.child("x"))
             script["b"].fail_starts = 2

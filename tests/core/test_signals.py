@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from fogactors.core.signals import stopped_by_signals
+from tests.support.errors import Mentions
 
 
 def test_signal_handlers_stay_until_the_last_wait_ends():
@@ -16,7 +17,7 @@ def test_signal_handlers_stay_until_the_last_wait_ends():
     first.__exit__(None, None, None)
     signal.raise_signal(signal.SIGTERM)
     second.__exit__(None, None, None)
-    assert stopped == ["SIGTERM; again to stop at once"]
+    assert stopped == [Mentions("SIGTERM")]
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from fogactors.core import Actor, ActorStarted, ChildSpec
 from fogactors.core.timers import TIMED_OUT, PortableWaiter, Timers
 from fogactors.testing import run_virtual
+from tests.support.errors import raises
 
 
 class Timed(Actor):
@@ -84,7 +85,7 @@ async def test_send_every_refuses_a_period_of_zero_or_less(tree, period_s):
     errors = []
 
     def try_it(ctx):
-        with pytest.raises(ValueError, match="send_every needs a period of more than 0 s") as raised:
+        with raises(ValueError, "send_every", 0) as raised:
             ctx.send_every(period_s, "tick")
         errors.append(raised.value)
 

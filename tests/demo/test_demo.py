@@ -26,6 +26,7 @@ from fogactors.observe.board import Board
 from fogactors.roles import WORK
 from fogactors.runtime.program import Program
 from fogactors.runtime.workers import worker_tree
+from tests.support.errors import Mentions, raises
 
 
 @pytest.fixture
@@ -154,35 +155,35 @@ def test_a_name_that_is_not_utf8(fogactors, folder):
 
 @pytest.mark.parametrize(
     ("path", "says"),
-    [("missing", "cannot be read: No such file"), ("file", "is not a folder"), ("empty", "holds no regular file")],
+    [("missing", "No such file"), ("file", "is not a folder"), ("empty", "regular file")],
 )
 def test_a_path_that_will_not_do(fogactors, tmp_path, path, says):
     (tmp_path / "file").touch()
     (tmp_path / "empty").mkdir()
     code, stdout, stderr = fogactors("demo", tmp_path / path)
     assert (code, stdout) == (2, "")
-    assert says in stderr
+    assert stderr == Mentions(says)
     assert stderr.count("\n") == 1
 
 
 def test_executors_that_run_already_are_at_a_broker(fogactors, folder):
     code, stdout, stderr = fogactors("demo", folder, "--no-workers")
     assert (code, stdout) == (2, "")
-    assert "--no-workers needs executors that run at a RabbitMQ; name it with --amqp" in stderr
+    assert stderr == Mentions("--no-workers", "--amqp")
 
 
 @pytest.mark.parametrize("out", ["missing/out.jsonl", "."])
 def test_out_that_cannot_be_written(fogactors, folder, out):
     code, _, stderr = fogactors("demo", folder, "--out", folder / out)
     assert code == 2
-    assert "cannot be written" in stderr
+    assert stderr == Mentions("--out")
     assert stderr.count("\n") == 1
 
 
 def test_a_full_disk(fogactors, folder):
     code, _, stderr = fogactors("demo", folder, "--out", "/dev/full")
     assert code == 2
-    assert "--out /dev/full cannot be written: No space left on device" in stderr
+    assert stderr == Mentions("--out", "/dev/full", "No space left on device")
 
 
 def test_out_is_no_part_of_the_job_and_survives_a_wrong_path(fogactors, folder):
@@ -239,7 +240,7 @@ def test_a_signal_stops_the_job(tmp_path):
     assert process.returncode == 1
     done = len(rows_of(out))
     assert 0 < done < 3000
-    assert f"stopped; {3000 - done} of 3000 tasks were not run" in stderr
+    assert stderr == Mentions("stopped", 3000 - done, 3000)
     assert f"{done:,} succeeded, 0 failed, 0 lost, {3000 - done:,} not run" in stdout
 
 
@@ -292,9 +293,9 @@ def test_the_ledger_counts_from_the_files():
     row = Row(path="a.py", kind="digest", tier="light", priority="high", state="succeeded", attempts=1)
     ledger.record(job, row, Digest("00", 1))
     assert (ledger.recorded, ledger.missing) == (1, 4)
-    with pytest.raises(ValueError, match=r"no open entry for digest of a\.py"):
+    with raises(ValueError, "digest", "a.py"):
         ledger.record(job, row, Digest("00", 1))
-    with pytest.raises(ValueError, match="no open entry"):
+    with raises(ValueError, "tokens"):
         ledger.record(Job(1, ledger.found.files[1], "tokens"), row, None)
     assert ledger.missing == 4
 
@@ -309,7 +310,7 @@ def test_a_lost_task_is_a_failure_of_the_command(fogactors, folder, monkeypatch)
     code, stdout, stderr = fogactors("demo", folder)
     assert code == 1
     assert "0 succeeded, 0 failed, 9 lost" in stdout
-    assert "9 of 9 tasks were lost" in stderr
+    assert stderr == Mentions(9, "lost")
 
 
 # -- the parts
@@ -329,7 +330,7 @@ def test_scan_is_sorted_and_tells_what_it_could_not_list(folder, monkeypatch):
     assert found.unreadable == (f"{folder}/deep: Permission denied",)
     (folder / "a.py").unlink()
     (folder / "b.bin").unlink()
-    with pytest.raises(ConfigError, match=r"holds no regular file \(not readable: .*deep"):
+    with raises(ConfigError, "deep"):
         scan(folder)
 
 

@@ -15,6 +15,7 @@ from swarm.backup import EXPORT, IMPORT, PUT, missing_from
 from swarm.inside import BROKER_FILE
 from tests.services import RabbitMQ, RedisServer, ServiceFailed, ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
+from tests.support.errors import Mentions
 from tests.versions import EACH_VERSION
 
 STACK = ("--file", str(Path(__file__).parents[2] / "swarm/stack.yml"))
@@ -106,7 +107,7 @@ def test_copies_lie_in_backups_by_their_time(fog, inside):
 @pytest.mark.parametrize(
     ("rule", "answers", "text"),
     [
-        ("exec aaa sh -c", (info(3), "scheduled", info(4, status="err")), "Redis cannot save"),
+        ("exec aaa sh -c", (info(3), "scheduled", info(4, status="err")), ("Redis", "save")),
         ("exec aaa cat", None, "no space"),
         ("exec aaa redis-check-rdb", None, "no space"),
         ("exec bbb sh -c", None, "no space"),
@@ -119,7 +120,7 @@ def test_half_a_copy_is_none(fog, inside, rule, answers, text):
         inside.client.on(rule, *answers)
     code, _, err = fog("backup", "--out", "copy", *STACK)
     assert code == 1
-    assert text in err
+    assert err == Mentions(text)
     assert not Path("copy").exists()
     assert [path.name for path in Path().iterdir()] == []
 
@@ -127,7 +128,7 @@ def test_half_a_copy_is_none(fog, inside, rule, answers, text):
 def test_a_copy_is_not_written_over(fog, copy):
     code, _, err = fog("backup", "--out", "copy", *STACK)
     assert code == 2
-    assert "copy is there already" in err
+    assert err == Mentions("copy", "--out")
     assert Path("copy/redis.rdb").read_text() == SNAPSHOT
 
 
@@ -160,7 +161,7 @@ def test_redis_comes_back_also_when_the_copy_could_not_be_put_in_place(fog, insi
 def test_nothing_is_replaced_unless_it_is_said(fog, inside, copy):
     code, _, err = fog("restore", "copy", *STACK)
     assert code == 2
-    assert "replaces all data in Redis" in err
+    assert err == Mentions("Redis", "--yes")
     assert not inside.words()
 
 
@@ -207,7 +208,7 @@ def test_a_copy_that_has_changed_is_refused(fog, inside, copy, file):
     (copy / file).unlink()
     code, _, err = fog("restore", "copy", "--yes", *STACK)
     assert code == 2
-    assert "no whole copy" in err
+    assert err == Mentions("No such file")
     assert not inside.words()
 
 

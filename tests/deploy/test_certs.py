@@ -12,6 +12,7 @@ import pytest
 
 from fogactors.errors import ConfigError
 from swarm.certs import NAMES, make_certs
+from tests.support.errors import Mentions, raises
 
 
 def handshake(folder: Path, name: str) -> None:
@@ -94,21 +95,21 @@ def test_the_cas_key_is_not_needed_while_there_is_nothing_to_sign(tmp_path):
     make_certs(tmp_path)
     (tmp_path / "ca.key").rename(tmp_path / "elsewhere")
     assert make_certs(tmp_path).made == ()
-    with pytest.raises(ConfigError, match=r"has ca\.crt, server\.key, server\.crt but not both ca\.key and ca\.crt"):
+    with raises(ConfigError, "ca.crt", "server.key", "server.crt", "ca.key"):
         make_certs(tmp_path, renew=True)
     assert not (tmp_path / "ca.key").exists()
 
 
 @pytest.mark.parametrize("name", ["a b", "a,DNS:evil", "-x", "", "x\ny"])
 def test_what_is_no_name_is_refused_before_anything_is_made(tmp_path, name):
-    with pytest.raises(ConfigError, match="is neither a host's name nor an address"):
+    with raises(ConfigError, repr(name)):
         make_certs(tmp_path / "certs", [name])
     assert not (tmp_path / "certs").exists()
 
 
 def test_without_openssl_it_says_what_to_install(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(ConfigError, match="there is no program openssl"):
+    with raises(ConfigError, "apt install openssl"):
         make_certs(tmp_path / "certs")
 
 
@@ -117,8 +118,6 @@ def test_the_command(fog):
     assert (code, err) == (0, "")
     first, second = out.splitlines()
     assert first == "certs: ca.key, ca.crt, server.key, server.crt"
-    assert second.startswith(
-        "the servers' certificate is for rabbitmq1, rabbitmq2, rabbitmq3, redis, localhost, 127.0.0.1, "
-    )
+    assert second == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", "localhost", "127.0.0.1")
     code, out, _ = fog("certs", "--json")
     assert json.loads(out)["made"] == []

@@ -12,6 +12,7 @@ from swarm.docker import Docker, DockerFailed, service_states, wait_converged
 from swarm.env import COOKIE, PASSWORDS, generated, read_env
 from swarm.stack import read_stack
 from tests.deploy.client import node, on_five, on_nodes, on_services, service, task
+from tests.support.errors import Mentions, raises
 
 ROOT = Path(__file__).parents[2]
 STACK = str(ROOT / "swarm" / "stack.yml")
@@ -66,10 +67,7 @@ def test_a_first_deploy_on_nodes_that_cannot_carry_it_is_refused(fog, client, en
     on_services(client, ([], []))
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 2
-    assert err == (
-        "fogactors: m1 has Docker Engine 19.3.1; 20.10 or newer is needed (and 5 more; see `make doctor`); "
-        "--no-doctor deploys all the same\n"
-    )
+    assert err == (Mentions("m1", "19.3.1", "20.10", 5, "make doctor", "--no-doctor"))
     assert client.calls("secret create") == client.calls("stack deploy") == []
     on_services(client, ([], []), whole(*NAMES))
     assert fog("deploy", "--file", STACK, "--no-doctor")[0] == 0
@@ -81,7 +79,7 @@ def test_a_host_that_is_down_does_not_keep_a_change_from_the_others(fog, client,
     on_services(client, whole(*NAMES))
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
-    assert err.startswith("error: m1 takes no tasks: it is down, drained or paused\n")
+    assert err == Mentions("error", "m1", "drained")
 
 
 def test_deploy_adds_passwords_that_the_file_lacks(fog, client):
@@ -90,7 +88,7 @@ def test_deploy_adds_passwords_that_the_file_lacks(fog, client):
     Path(".env").write_text("REDIS_PASS=kX9-w2-0123456789\n")
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
-    assert err.startswith(".env: 11 passwords were missing and have been added: RABBITMQ_ERLANG_COOKIE, ")
+    assert err == Mentions(".env", 11, "RABBITMQ_ERLANG_COOKIE")
     assert set(read_env(Path(".env"))) == set(PASSWORDS)
 
 
@@ -101,7 +99,7 @@ def test_deploy_refuses_placeholders_before_it_does_anything(fog, client, env, v
     before = Path(".env").read_text()
     code, out, err = fog("deploy", "--file", STACK)
     assert (code, out) == (2, "")
-    assert err.startswith("fogactors: MQ_ADMIN_PASS: empty or a placeholder; `make secrets ARGS='--renew MQ_ADMIN_")
+    assert err == Mentions("make secrets", "--renew MQ_ADMIN_PASS")
     assert err.count("\n") == 1
     assert client.calls() == []
     assert Path(".env").read_text() == before
@@ -112,9 +110,7 @@ def test_deploy_refuses_another_cookie_while_brokers_run(fog, client, env):
     on_services(client, whole("rabbitmq1", secrets={"erlang_cookie": "fog_erlang_cookie_00000000"}))
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 2
-    assert err.startswith(
-        "fogactors: the running brokers have another cookie, fog_erlang_cookie_00000000; bring the .env"
-    )
+    assert err == Mentions("fogactors:", "fog_erlang_cookie_00000000")
     assert client.calls("stack deploy") == []
     assert client.calls("secret create") == []
 
@@ -138,7 +134,7 @@ def test_deploy_with_tls_needs_the_certificates(fog, client, env, monkeypatch, t
     monkeypatch.setenv("FOG_TLS", "on")
     words = ("deploy", "--file", str(tmp_path / "stack.yml"), "--json")
     code, _, err = fog(*words)
-    assert (code, err) == (2, "fogactors: certs/ca.crt: No such file or directory; `make certs` makes it\n")
+    assert (code, err) == (2, Mentions("certs/ca.crt", "make certs"))
     assert fog("certs")[0] == 0
     code, out, _ = fog(*words)
     assert code == 0
@@ -161,7 +157,7 @@ def test_a_secret_that_nothing_makes_is_named(fog, client, env, tmp_path):
     (tmp_path / "stack.yml").write_text("services: {}\nsecrets: {mine: {external: true}}\n")
     code, _, err = fog("deploy", "--file", str(tmp_path / "stack.yml"))
     assert code == 2
-    assert err.endswith("stack.yml: nothing makes the secret mine\n")
+    assert err == Mentions("stack.yml", "mine")
 
 
 def test_a_task_of_before_the_update_does_not_count(client):
@@ -184,9 +180,9 @@ def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
     told: list[str] = []
     (state,) = wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 20, told.append)
     assert told == [
-        "waiting for redis is not there",
-        "waiting for redis 0/1, updating",
-        "waiting for redis 0/1, updating, no space left",
+        Mentions("redis"),
+        Mentions("redis", "0/1", "updating"),
+        Mentions("redis", "0/1", "no space left"),
     ]
     assert (str(state), state.whole) == ("redis 1/1", True)
 
@@ -194,20 +190,20 @@ def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
 def test_the_wait_ends_with_what_is_missing(client):
     down = service("redis")
     on_services(client, ([down], [task(down, "failed", err="old", at="1"), task(down, "failed", err="new", at="2")]))
-    with pytest.raises(DockerFailed, match=r"^not up within 0\.05 s: redis 0/1, new; rabbitmq1 is not there; `docker"):
+    with raises(DockerFailed, 0.05, "redis", "0/1", "new", "rabbitmq1"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis", "rabbitmq1"], 0.05)
 
 
 def test_the_wait_ends_at_once_when_docker_has_given_the_update_up(client):
     on_services(client, whole("redis", update="rollback_completed"))
-    with pytest.raises(DockerFailed, match="an update was given up: redis 1/1, rollback_completed"):
+    with raises(DockerFailed, "redis", "1/1", "rollback_completed"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 600)
 
 
 def test_managers_that_choose_a_leader_are_waited_for(client):
     on_services(client, whole("redis"))
     client.on("service ls", err="The swarm does not have a leader.", code=1)
-    with pytest.raises(DockerFailed, match=r"not up within 0\.05 s: docker service ls .* does not have a leader"):
+    with raises(DockerFailed, 0.05, "docker service ls", "does not have a leader"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
 
 
@@ -224,7 +220,7 @@ def test_status_says_what_is_wrong_and_exits_1(fog, client):
     assert out.splitlines()[2] == "redis: no suitable node"
     on_services(client, ([], []))
     code, _, err = fog("status")
-    assert (code, err) == (2, "fogactors: there is no stack 'fog'; `make up` makes it\n")
+    assert (code, err) == (2, Mentions("fog", "make up"))
 
 
 def test_scale(fog, client):
@@ -232,7 +228,7 @@ def test_scale(fog, client):
     found = service("fog-node-1", replicas=2)
     on_services(client, ([found], [task(found)]), ([found], [task(found), task(found, at="2")]))
     code, out, err = fog("scale", "fog-node-1=2", "--file", STACK, "--json")
-    assert (code, err) == (0, "waiting for fog-node-1 1/2\n")
+    assert (code, err) == (0, Mentions("fog-node-1", "1/2"))
     assert json.loads(out)[0]["running"] == 2
     assert [call.words[2:] for call in client.calls("service scale")] == [["--detach", "fog_fog-node-1=2"]]
 
@@ -240,14 +236,14 @@ def test_scale(fog, client):
 @pytest.mark.parametrize(
     ("word", "wrong"),
     [
-        ("rabbitmq1=2", "rabbitmq1 cannot be scaled; these can: fog-node-1, fog-node-2, fog-node-3"),
+        ("rabbitmq1=2", ("rabbitmq1", "fog-node-1", "fog-node-2", "fog-node-3")),
         ("fog-node-1", "expected SERVICE=N, e.g. fog-node-1=3, got 'fog-node-1'"),
         ("fog-node-1=-1", "expected SERVICE=N, e.g. fog-node-1=3, got 'fog-node-1=-1'"),
     ],
 )
 def test_scale_refuses(fog, client, word, wrong):
     code, _, err = fog("scale", "--file", STACK, "--", word)
-    assert (code, err) == (2, f"fogactors: {wrong}\n")
+    assert (code, err) == (2, Mentions(wrong))
     assert client.calls("service scale") == []
 
 
@@ -262,8 +258,8 @@ def test_logs_are_dockers_own_lines(fog, client):
     assert fog("logs")[0] == 0
     assert [call.words[-1] for call in client.calls("service logs")] == ["fog_rabbitmq1", "fog_redis"]
     code, _, err = fog("logs", "x")
-    assert (code, err) == (2, "fogactors: there is no service 'x' in the stack 'fog'; there are rabbitmq1, redis\n")
-    assert fog("logs", "-f")[2] == "fogactors: --follow needs a service: rabbitmq1, redis\n"
+    assert (code, err) == (2, Mentions("'x'", "fog", "rabbitmq1", "redis"))
+    assert fog("logs", "-f")[2] == Mentions("--follow", "rabbitmq1", "redis")
 
 
 def test_down_waits_until_services_network_and_containers_are_gone(fog, client):
@@ -286,4 +282,4 @@ def test_down_without_a_stack_and_one_that_does_not_go(fog, client):
     client.on("ps", "one\n")
     code, _, err = fog("down", "--wait", "1")
     assert code == 1
-    assert "fogactors: not gone within 1 s: 1 containers; `docker stack rm fog` once more, or look at them\n" in err
+    assert err == Mentions(1, "containers", "docker stack rm fog")

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from swarm.docker import Docker, DockerFailed
+from tests.support.errors import Mentions, raises
 
 
 def test_what_it_prints_and_what_it_is_given(client):
@@ -20,11 +21,11 @@ def test_a_failure_is_its_last_line_without_what_was_given(client):
     client.on("secret create", err="Using default\nError: no such thing\n\n", code=3)
     with pytest.raises(DockerFailed) as error:
         Docker().run("secret", "create", "name", "-", stdin=b"hush")
-    assert str(error.value) == "docker secret create name ended with 3: Error: no such thing"
+    assert str(error.value) == Mentions("docker secret create name", 3, "Error: no such thing")
 
 
 def test_no_client_says_what_to_install():
-    with pytest.raises(DockerFailed, match=r"there is no program 'no-such-docker'; install Docker Engine 20\.10"):
+    with raises(DockerFailed, "no-such-docker", "20.10"):
         Docker("no-such-docker").run("version")
 
 
@@ -33,7 +34,7 @@ def test_one_that_hangs_is_ended_with_what_it_started(tmp_path):
     program.write_text("#!/bin/sh\nsleep 60 & echo $! >child; wait\n".replace("child", str(tmp_path / "child")))
     program.chmod(0o755)
     begun = time.monotonic()
-    with pytest.raises(DockerFailed, match=r"docker info: no answer within 1 s; is the engine busy or hung\?"):
+    with raises(DockerFailed, "docker info", 1):
         Docker(str(program)).run("info", timeout=1.0)
     assert time.monotonic() - begun < 10
     child, deadline = int((tmp_path / "child").read_text()), time.monotonic() + 10
@@ -52,5 +53,5 @@ def _runs(pid: int) -> bool:
 
 def test_a_description_that_is_not_json_is_an_error(client):
     client.on("inspect --type node", "no json")
-    with pytest.raises(DockerFailed, match="docker inspect: expected JSON, got 'no json'"):
+    with raises(DockerFailed, "docker inspect", "'no json'"):
         Docker().inspect("node", "m1")

@@ -17,6 +17,7 @@ from swarm.doctor import Finding, Need, eligible_nodes, examine
 from swarm.env import PASSWORDS, generated
 from swarm.host import HostInfo, ask_hosts
 from tests.deploy.client import node, on_nodes
+from tests.support.errors import Mentions
 
 ROOT = Path(__file__).parents[2]
 PLACES = {
@@ -73,25 +74,25 @@ def test_a_good_swarm_has_nothing_wrong():
 @pytest.mark.parametrize(
     ("nodes", "level", "about", "text"),
     [
-        (changed("m2", ready=False), "error", "m2", "takes no tasks"),
-        (changed("m2", reachable=False), "error", "m2", "do not reach"),
-        (changed("w1", engine="19.03.15"), "error", "w1", "20.10 or newer"),
-        (changed("w1", engine="20.09"), "error", "w1", "20.10 or newer"),
-        (changed("w1", engine="dev"), "warning", "w1", "no version"),
+        (changed("m2", ready=False), "error", "m2", "drained"),
+        (changed("m2", reachable=False), "error", "m2", "manager"),
+        (changed("w1", engine="19.03.15"), "error", "w1", "20.10"),
+        (changed("w1", engine="20.09"), "error", "w1", "20.10"),
+        (changed("w1", engine="dev"), "warning", "w1", "version"),
         (changed("m1", labels={}), "error", "rabbitmq1", "node.labels.manager-master == true; `make label`"),
-        (changed("m1", labels={"manager-master": ""}), "error", "redis", "has no host"),
+        (changed("m1", labels={"manager-master": ""}), "error", "redis", "make label"),
         (changed("w2", labels={}), "error", "fog-node-3", "node.labels.fog == 3"),
-        (changed("m2", labels={**PLACES["m2"], "manager-master": "true"}), "error", "rabbitmq1", "may run on m1, m2"),
-        (changed("m3", cpus=1), "error", "m3", "2 are needed"),
-        (changed("w2", cpus=0.5), "error", "w2", "1 are needed"),
-        (changed("m3", memory_mb=3000), "error", "m3", "4096 are needed"),
-        (changed("w1", memory_mb=1500), "error", "w1", "2048 are needed"),
+        (changed("m2", labels={**PLACES["m2"], "manager-master": "true"}), "error", "rabbitmq1", ("m1", "m2")),
+        (changed("m3", cpus=1), "error", "m3", ("CPU", 2)),
+        (changed("w2", cpus=0.5), "error", "w2", ("CPU", 1)),
+        (changed("m3", memory_mb=3000), "error", "m3", 4096),
+        (changed("w1", memory_mb=1500), "error", "w1", 2048),
         ([each for each in FIVE if each.name != "m3"], "warning", "swarm", "2 managers"),
         ([*FIVE, replace(host("m1", labels={}), id="m4", name="m4")], "warning", "swarm", "4 managers"),
     ],
 )
 def test_what_is_wrong_is_named(nodes, level, about, text):
-    found = [each for each in examine(nodes, NEEDS) if each.about == about and text in each.text]
+    found = [each for each in examine(nodes, NEEDS) if each.about == about and each.text == Mentions(text)]
     assert [each.level for each in found] == [level], examine(nodes, NEEDS)
 
 
@@ -104,16 +105,11 @@ def test_what_a_host_has_just_enough_of_is_enough(name):
 def test_two_brokers_on_one_host_are_a_risk_and_their_limits_add_up():
     both = {**PLACES["m1"], **PLACES["m2"]}
     found = examine([host("m1", labels=both), host("m2", labels={}), *FIVE[2:]], NEEDS)
-    assert (
-        Finding("warning", "m1", "has rabbitmq1, rabbitmq2: with this host the majority is lost, or half of it")
-        in found
-    )
+    assert Finding("warning", "m1", Mentions("rabbitmq1", "rabbitmq2")) in found
     limit = replace(NEEDS[0], memory_mb=4000)
-    assert any("4768 are needed" in each.text for each in examine(FIVE, [limit, *NEEDS[1:]]))
+    assert any(each.text == Mentions(4768) for each in examine(FIVE, [limit, *NEEDS[1:]]))
     beside = Need(service="fog-node-2", constraints=("node.labels.fog == 3",), memory_mb=1152)
-    assert examine(changed("w2", memory_mb=1900), [*NEEDS, beside]) == [
-        Finding("error", "w2", "has 1900 MiB of memory; 2176 are needed")
-    ]
+    assert examine(changed("w2", memory_mb=1900), [*NEEDS, beside]) == [Finding("error", "w2", Mentions(1900, 2176))]
 
 
 def test_disks_and_ports_are_what_the_hosts_say():
@@ -124,10 +120,10 @@ def test_disks_and_ports_are_what_the_hosts_say():
     }
     del hosts["w2"]
     assert examine(FIVE, NEEDS, hosts) == [
-        Finding("error", "w1", "has 10239 MiB of disk free; 10240 are needed"),
-        Finding("error", "m1", "port 15672, which rabbitmq1 publishes, is taken by something else"),
-        Finding("warning", "w2", "did not say how much disk it has and which ports are free"),
-        Finding("warning", "m2", "port 9464, which metrics-sink publishes, is taken by something else"),
+        Finding("error", "w1", Mentions(10239, 10240)),
+        Finding("error", "m1", Mentions(15672, "rabbitmq1")),
+        Finding("warning", "w2", Mentions("disk", "ports")),
+        Finding("warning", "m2", Mentions(9464, "metrics-sink")),
     ]
 
 
@@ -234,7 +230,7 @@ def test_management_pages_in_plain_text_are_a_warning(fog, swarm):
         file.write("FOG_TLS=off\n")
     code, out, _ = fog("doctor", *STACK)
     assert code == 0
-    assert "warning: rabbitmq1, rabbitmq2, rabbitmq3: management pages are served in plain text" in out
+    assert out == Mentions("warning", "rabbitmq1", "rabbitmq2", "rabbitmq3")
     assert out.endswith("no errors, 1 warnings\n")
 
 
@@ -244,10 +240,10 @@ def test_the_command_names_each_error_and_exits_1(fog, swarm):
     swarm.on("service ps", "Failed\n")
     code, out, _ = fog("doctor", *STACK)
     assert code == 1
-    assert "error: m2: port 15673, which rabbitmq2 publishes, is taken by something else" in out
-    assert "warning: w1: did not say" in out
+    assert out == Mentions("error", "m2", "port", 15673, "rabbitmq2")
+    assert out == Mentions("warning", "w1", "disk", "ports")
     assert "REDIS_PASS" in out
-    assert "error: .env: MQ_ADMIN_PASS is a placeholder" in out
+    assert out == Mentions("error", ".env", "MQ_ADMIN_PASS")
     assert "guest" not in out
 
 

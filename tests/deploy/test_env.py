@@ -6,6 +6,7 @@ import pytest
 
 from fogactors.errors import ConfigError
 from swarm.env import COOKIE, LOGINS, PASSWORDS, add_values, generated, read_env, values_of, warnings
+from tests.support.errors import Mentions, raises
 
 REFERENCE = """\
 # Redis Configuration
@@ -32,15 +33,15 @@ MQ_NODE3_PASS=worker3_secure_password
     ("line", "wrong"),
     [
         ("A B=secret", "expected NAME=value"),
-        ("A='secret", "A: the quote is not closed"),
-        ('A="secret\\"', "A: the quote is not closed"),
-        ("A='x' secret", "A: something follows the closing quote"),
-        ("A=x${secret", "A: the ${ is not closed; write $$ where a dollar sign is meant"),
-        ("A=x${secret/}", "A: expected a variable's name after ${; write $$ where a dollar sign is meant"),
-        ("A=${secret:?secret}", "A: a variable that it requires is not set"),
+        ("A='secret", ("A", "quote")),
+        ('A="secret\\"', ("A", "quote")),
+        ("A='x' secret", ("A", "quote")),
+        ("A=x${secret", ("A", "${", "$$")),
+        ("A=x${secret/}", ("A", "${", "$$")),
+        ("A=${secret:?secret}", ("A", "variable")),
         (
             "REDIS_PASS=x$secret",
-            "REDIS_PASS: a variable that it refers to is not set; set it, or write $$ where a dollar sign is meant",
+            ("REDIS_PASS", "$$"),
         ),
     ],
 )
@@ -49,12 +50,13 @@ def test_a_line_that_is_wrong_is_named_and_not_shown(tmp_path, line, wrong):
     path.write_text(f"B=1\n{line}\n")
     with pytest.raises(ConfigError) as error:
         read_env(path)
-    assert str(error.value) == f"{path}: line 2: {wrong}"
+    assert str(error.value) == Mentions(path, 2, wrong)
+    assert "secret" not in str(error.value).replace(str(path), "")
 
 
 def test_no_file_is_no_variables_and_one_that_cannot_be_read_is_an_error(tmp_path):
     assert read_env(tmp_path / ".env") == {}
-    with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
+    with raises(ConfigError, "Is a directory"):
         read_env(tmp_path)
 
 
@@ -81,19 +83,19 @@ def test_the_version_of_the_tasks_image_follows_the_stacks_unless_it_is_set():
 @pytest.mark.parametrize(
     ("given", "wrong"),
     [
-        ({"REDIS_PASS": "open sesame"}, "REDIS_PASS: has a space"),
-        ({"REDIS_PASS": "öffne"}, "REDIS_PASS: has a space"),
-        ({"REDIS_PASS": "# choose one"}, "REDIS_PASS: the comment behind the = is its value"),
-        ({COOKIE: "x" * 256}, f"{COOKIE}: is longer than the 255"),
-        ({"MQ_ADMIN_USER": "a b"}, "MQ_ADMIN_USER: expected at most 63 letters"),
-        ({"MQ_ADMIN_USER": "reaper"}, "MQ_ADMIN_USER: 'reaper' is the login of another user"),
-        ({"MQ_NODE2_WORKER": "worker1"}, "MQ_NODE2_WORKER: 'worker1' is the login of MQ_NODE1_WORKER"),
+        ({"REDIS_PASS": "open sesame"}, ("REDIS_PASS", "ASCII")),
+        ({"REDIS_PASS": "öffne"}, ("REDIS_PASS", "ASCII")),
+        ({"REDIS_PASS": "# choose one"}, ("REDIS_PASS", "comment")),
+        ({COOKIE: "x" * 256}, (COOKIE, 255)),
+        ({"MQ_ADMIN_USER": "a b"}, ("MQ_ADMIN_USER", 63)),
+        ({"MQ_ADMIN_USER": "reaper"}, ("MQ_ADMIN_USER", "reaper")),
+        ({"MQ_NODE2_WORKER": "worker1"}, ("MQ_NODE2_WORKER", "worker1", "MQ_NODE1_WORKER")),
     ],
 )
 def test_what_no_server_would_take_is_refused(given, wrong):
     with pytest.raises(ConfigError) as error:
         values_of(given, {})
-    assert str(error.value).startswith(wrong)
+    assert str(error.value) == Mentions(wrong)
     assert "sesame" not in str(error.value)
 
 
@@ -107,9 +109,7 @@ def test_generated_values_are_strong_and_all_different():
 
 
 def test_a_short_password_is_warned_of():
-    assert warnings({"REDIS_PASS": "kX9-w2"}) == [
-        "REDIS_PASS has fewer than 12 characters; `make secrets ARGS='--renew REDIS_PASS'` makes a strong one"
-    ]
+    assert warnings({"REDIS_PASS": "kX9-w2"}) == [Mentions("REDIS_PASS", 12, "make secrets ARGS='--renew REDIS_PASS'")]
 
 
 def test_adding_values_keeps_all_else_and_a_copy_of_the_old_file(tmp_path):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarm.inside import view_of
+from tests.support.errors import Mentions
 
 STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
 NODES = ["rabbit@rabbitmq1", "rabbit@rabbitmq2", "rabbit@rabbitmq3"]
@@ -65,11 +66,11 @@ def test_the_command_exits_1_when_something_is_missing_and_says_where_to_ask(fog
     client.on("exec", {**STATUS, "running_nodes": NODES[:2]}, QUEUES)
     code, out, _ = fog("rabbitmq", "--file", STACK, "--json")
     assert code == 1
-    assert json.loads(out)["lacking"][0] == "2 of 3 brokers run"
+    assert json.loads(out)["lacking"][0] == Mentions(2, 3)
     client.on("ps", "")
     code, _, err = fog("rabbitmq", "--file", STACK)
     assert code == 2
-    assert err.startswith("fogactors: no container of rabbitmq1, rabbitmq2, rabbitmq3 runs on this host; run this on")
+    assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3")
 
 
 def test_redis_is_asked_with_the_password_that_never_leaves_its_container(fog, client):

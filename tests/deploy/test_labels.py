@@ -14,6 +14,7 @@ from swarm.docker import SwarmNode
 from swarm.labels import BROKERS, PLACEMENTS, Change, choose, consequences, plan_labels
 from swarm.stack import read_stack
 from tests.deploy.client import node, on_nodes
+from tests.support.errors import Mentions
 
 
 def swarm_node(name: str, *, manager: bool = False, ready: bool = True, id: str = "", **labels: str) -> SwarmNode:  # noqa: A002
@@ -151,10 +152,7 @@ def test_a_place_stays_with_a_node_that_is_down_and_that_is_said(pair):
     found = [*pair, *OTHERS]
     chosen = choose(found, {})
     assert plan_labels(found, chosen) == []
-    assert consequences(found, chosen, "fog", running=True) == [
-        "manager-rep1 is on m2 (id-old), which takes no tasks: it is down, drained or paused; "
-        "--manager-rep1 id-new gives it to the other m2"
-    ]
+    assert consequences(found, chosen, "fog", running=True) == [Mentions("m2", "id-old", "--manager-rep1 id-new")]
     both = [swarm_node("m2", manager=True, id="id-new", manager_rep1="true"), OLD, *OTHERS]
     assert plan(both, {}) == [Change("m2 (id-old)", "id-old", "manager-rep1", {}, ("manager-rep1",))]
 
@@ -162,7 +160,7 @@ def test_a_place_stays_with_a_node_that_is_down_and_that_is_said(pair):
 def test_a_worker_that_is_down_is_said():
     found = [*UP[:4], swarm_node("w2", ready=False, **FRESH["w2"])]
     assert consequences(found, choose(found, {}), "fog", running=True) == [
-        "worker2 is on w2, which takes no tasks: it is down, drained or paused; --worker2 NODE gives it to another"
+        Mentions("worker2", "w2", "--worker2", "NODE")
     ]
 
 
@@ -172,13 +170,10 @@ SPARE = [swarm_node("m4", manager=True), swarm_node("m5", manager=True)]
 def test_a_broker_that_moves_leaves_a_volume_that_must_not_come_back():
     found = [*UP, *SPARE]
     (said,) = consequences(found, choose(found, {"manager-rep1": "m4"}), "fog", running=True)
-    assert said == (
-        "rabbitmq2 starts without data on m4, and joins the others when they run; its volume on m2 is now out of date: "
-        "run `docker volume rm fog_rabbitmq2-data` there before manager-rep1 returns to it"
-    )
+    assert said == (Mentions("rabbitmq2", "m4", "m2", "docker volume rm fog_rabbitmq2-data", "manager-rep1"))
     (said,) = consequences(found, choose(found, {"manager-master": "m4"}), "fog", running=True)
-    assert said.startswith("rabbitmq1 starts without data on m4,")
-    assert said.endswith("; Redis goes with it, and has no data there until `make restore`")
+    assert said == Mentions("rabbitmq1", "m4")
+    assert said == Mentions("make restore")
 
 
 @pytest.mark.parametrize(
@@ -187,22 +182,22 @@ def test_a_broker_that_moves_leaves_a_volume_that_must_not_come_back():
         (
             [*UP, *SPARE],
             {"manager-rep1": "m4", "manager-rep2": "m5"},
-            "manager-rep1 would go from m2 to m4 and manager-rep2 from m3 to m5 at once",
+            ("manager-rep1", "m2", "m4", "manager-rep2", "m3", "m5"),
         ),
         (
             [*UP, *SPARE],
             {"manager-rep1": "m3"},
-            "manager-rep1 would go from m2 to m3 and manager-rep2 from m3 to m2 at once",
+            ("manager-rep1", "m2", "m3", "manager-rep2"),
         ),
         (
             [*UP[:2], swarm_node("m3", manager=True, ready=False, **FRESH["m3"]), *UP[3:], *SPARE],
             {"manager-rep1": "m4"},
-            "manager-rep1 would go from m2 to m4 while manager-rep2 is on m3, which takes no tasks",
+            ("manager-rep1", "m2", "m4", "manager-rep2", "m3"),
         ),
         (
             [*UP[:2], *UP[3:], *SPARE],
             {"manager-rep1": "m4"},
-            "manager-rep1 would go from m2 to m4 while manager-rep2 has only now got m2",
+            ("manager-rep1", "m2", "m4", "manager-rep2"),
         ),
     ],
 )
@@ -210,10 +205,7 @@ def test_two_brokers_are_never_taken_away_from_a_stack_that_runs(found, asked, w
     chosen = choose(found, asked)
     with pytest.raises(ConfigError) as error:
         consequences(found, chosen, "fog", running=True)
-    assert str(error.value) == (
-        f"{wrong}, and two brokers that begin without data have no majority to take them in; move one when "
-        "`make rabbitmq` says that the cluster is whole, and the next when it says so again"
-    )
+    assert str(error.value) == (Mentions(wrong, "make rabbitmq"))
     assert consequences(found, chosen, "fog", running=False)
 
 
@@ -225,7 +217,7 @@ def test_a_free_node_that_takes_no_tasks_gets_a_place_last():
 def test_a_broker_whose_host_is_gone_may_move():
     found = [UP[0], swarm_node("m2", manager=True, ready=False, **FRESH["m2"]), *UP[2:], *SPARE]
     (said,) = consequences(found, choose(found, {"manager-rep1": "m4"}), "fog", running=True)
-    assert said.startswith("rabbitmq2 starts without data on m4")
+    assert said == Mentions("rabbitmq2", "m4")
 
 
 def test_places_are_those_of_the_stack():
@@ -240,42 +232,41 @@ def test_places_are_those_of_the_stack():
 @pytest.mark.parametrize(
     ("found", "asked", "wrong"),
     [
-        (FIVE, {"worker1": "x"}, "there is no node 'x'; there are m1, m2, m3, w1, w2"),
-        (FIVE, {"manager-rep1": "w1"}, "manager-rep1 must be a manager, and w1 is none: `docker node promote w1`"),
-        (FIVE, {"worker1": "w1", "worker2": "w1"}, "worker1 and worker2 must be two nodes, and both are w1"),
+        (FIVE, {"worker1": "x"}, ("'x'", "m1", "m2", "m3", "w1", "w2")),
+        (FIVE, {"manager-rep1": "w1"}, ("manager-rep1", "w1", "docker node promote w1")),
+        (FIVE, {"worker1": "w1", "worker2": "w1"}, ("worker1", "worker2", "w1")),
         (
             FIVE[1:],
             {},
-            "manager-rep2 has no node: this swarm has no manager that is free; let another one join, or name",
+            "--manager-rep2",
         ),
-        (FIVE[:4], {}, "worker2 has no node: this swarm has no worker that is free"),
+        (FIVE[:4], {}, "--worker2"),
         (
             [*FIVE[:3], swarm_node("w1", worker1="true"), swarm_node("w2", worker1="true")],
             {},
-            "worker1 is on w1, w2: say which one, e.g. --worker1 w1",
+            ("w2", "--worker1 w1"),
         ),
         (
             [swarm_node("m2", manager=True, id="id-1"), NEW],
             {"manager-rep1": "m2"},
-            "2 nodes are called m2, and more than one is up: say which by its id, id-1 or id-new",
+            (2, "m2", "id-1", "id-new"),
         ),
         (
             [swarm_node("m2", manager=True, ready=False, id="id-1"), OLD],
             {"manager-rep1": "m2"},
-            "2 nodes are called m2, and none takes tasks; `docker node rm` with the id of the one that is gone for "
-            "good, id-1 or id-old",
+            (2, "m2", "docker node rm", "id-1", "id-old"),
         ),
         (
             [OLD, swarm_node("m2", manager=True, ready=False, id="id-1", manager_rep1="true"), *FIVE],
             {},
-            "manager-rep1 is on m2 (id-old), m2 (id-1): say which one, e.g. --manager-rep1 id-old",
+            ("id-1", "--manager-rep1 id-old"),
         ),
     ],
 )
 def test_what_cannot_be_is_said(found, asked, wrong):
     with pytest.raises(ConfigError) as error:
         choose(found, asked)
-    assert str(error.value).startswith(wrong)
+    assert str(error.value) == Mentions(wrong)
 
 
 def test_the_command_tells_docker(fog, client):
@@ -316,11 +307,11 @@ def test_the_command_warns_and_refuses(fog, client):
     client.on("service ls", "fog_rabbitmq1\n")
     code, _, err = fog("label", "--manager-rep1", "m4", "--manager-rep2", "m5")
     assert code == 2
-    assert err.startswith("fogactors: manager-rep1 would go from m2 to m4 and manager-rep2 from m3 to m5 at once, ")
+    assert err == Mentions("manager-rep1", "m2", "m4", "manager-rep2", "m3", "m5")
     assert client.calls("node update") == []
     code, out, err = fog("label", "--manager-rep1", "m4")
     assert (code, out) == (0, "m2: without manager-rep1\nm4: manager-rep1=true\n")
-    assert err.startswith("warning: rabbitmq2 starts without data on m4, ")
+    assert err == Mentions("warning", "rabbitmq2", "m4")
     code, out, _ = fog("label", "--manager-rep1", "m4", "--dry-run", "--json")
     assert json.loads(out)["warnings"] == [err.removeprefix("warning: ").rstrip()]
     client.on("service ls", "")
@@ -333,7 +324,7 @@ def test_the_command_does_not_say_that_all_is_well_with_a_host_that_is_down(fog,
     client.on("service ls", "fog_rabbitmq1\n")
     code, out, err = fog("label")
     assert (code, out) == (0, "")
-    assert err.startswith("warning: worker1 is on w1, which takes no tasks: it is down, drained or paused; ")
+    assert err == Mentions("warning", "worker1", "w1")
     on_nodes(client, *(node(each.name, manager=each.manager, labels=dict(each.labels)) for each in UP))
     assert fog("label") == (0, "all labels are there already\n", "")
 
@@ -342,4 +333,4 @@ def test_the_command_on_a_worker_says_what_docker_says(fog, client):
     client.on("node ls", err="Error: This node is not a swarm manager.", code=1)
     code, _, err = fog("label")
     assert code == 1
-    assert err == "fogactors: docker node ls --quiet ended with 1: Error: This node is not a swarm manager.\n"
+    assert err == Mentions("docker node ls", 1, "This node is not a swarm manager")

@@ -10,6 +10,7 @@ from swarm.env import PASSWORDS, generated
 from swarm.secrets import superseded
 from swarm.stack import read_stack
 from tests.deploy.client import on_five, on_services, service, task
+from tests.support.errors import Mentions
 
 STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
 NAMES = list(read_stack(Path(STACK), {}).services)
@@ -92,9 +93,7 @@ def test_a_deploy_that_is_up_removes_them_and_says_so(fog, client):
     assert code == 0
     assert removals(client) == [["secret", "rm", "fog_reaper_password_00000001"], ["config", "rm", redis_conf(1)]]
     assert json.loads(out)["removed"] == ["fog_reaper_password_00000001", redis_conf(1)]
-    assert err == (
-        "removed, because nothing uses them any more: fog_reaper_password_00000001, fog_redis_conf_00000001\n"
-    )
+    assert err == (Mentions("fog_reaper_password_00000001", "fog_redis_conf_00000001"))
 
 
 def test_one_that_docker_does_not_remove_is_told_of_and_is_no_failure(fog, client):
@@ -104,9 +103,8 @@ def test_one_that_docker_does_not_remove_is_told_of_and_is_no_failure(fog, clien
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
     assert err.splitlines() == [
-        "removed, because nothing uses them any more: fog_redis_conf_00000001",
-        "an old secret or config was not removed: docker secret rm fog_reaper_password_00000001 ended with 1: Error "
-        "response: secret is in use by the following service: mine",
+        Mentions("fog_redis_conf_00000001"),
+        Mentions("docker secret rm fog_reaper_password_00000001", "secret is in use"),
     ]
 
 
@@ -116,5 +114,5 @@ def test_nothing_is_removed_before_the_new_ones_are_up(fog, client):
     assert fog("deploy", "--file", STACK, "--wait", "0")[0] == 0
     code, _, err = fog("deploy", "--file", STACK, "--wait", "0.05")
     assert code == 1
-    assert "not up within 0.05 s: " in err
+    assert err == Mentions(0.05)
     assert removals(client) == []

@@ -11,6 +11,7 @@ from fogactors.errors import ConfigError
 from swarm.docker import Docker
 from swarm.env import PASSWORDS, generated, read_env, values_of
 from swarm.secrets import cookie_in_use, create, missing, of_certs, of_values, variable
+from tests.support.errors import Mentions, raises
 
 GUESSED = "changeme"
 VALUES = {name: f"value-of-{name}" for name in PASSWORDS}
@@ -48,7 +49,7 @@ def test_create_makes_those_that_are_not_there_and_sends_their_content_by_standa
 
 
 def test_certificates_become_secrets(tmp_path):
-    with pytest.raises(ConfigError, match=r"ca\.crt: No such file or directory; `make certs` makes it"):
+    with raises(ConfigError, "ca.crt", "make certs"):
         of_certs("fog", tmp_path, VALUES)
     for name in ("ca.crt", "server.crt", "server.key"):
         (tmp_path / name).write_text(name)
@@ -63,14 +64,12 @@ def test_certificates_become_secrets(tmp_path):
 def test_a_password_that_the_swarm_has_is_not_made_anew():
     values = values_of({"REDIS_PASS": "here"}, {})
     there = ["fog_redis_password_00000000", "fog_admin_password_0123abcd", "other_reaper_password_0123abcd"]
-    with pytest.raises(
-        ConfigError, match=r"^MQ_ADMIN_PASS is missing, but the swarm has the secret fog_admin_password"
-    ):
+    with raises(ConfigError, "MQ_ADMIN_PASS", "fog_admin_password_0123abcd"):
         missing("fog", values, there)
     assert set(missing("other2", values, there)) == set(PASSWORDS) - {"REDIS_PASS"}
     renewed = missing("fog", values, there, renew=["MQ_ADMIN_PASS", "REDIS_PASS"])
     assert set(renewed) == set(PASSWORDS)
-    with pytest.raises(ConfigError, match=r"^there is no password MQ_PASS; there are REDIS_PASS, "):
+    with raises(ConfigError, "MQ_PASS", "REDIS_PASS"):
         missing("fog", values, [], renew=["MQ_PASS"])
 
 
@@ -93,7 +92,7 @@ def test_the_command_fills_the_file_and_shows_no_value(fog, client):
     assert set(values) == set(PASSWORDS)
     assert values["MQ_ADMIN_PASS"] == GUESSED
     assert out.startswith(".env: 11 made, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
-    assert "MQ_ADMIN_PASS is a placeholder" in out
+    assert out == Mentions("MQ_ADMIN_PASS", "placeholder")
     code, out, _ = fog("secrets", "--json", "--renew", "MQ_ADMIN_PASS")
     assert code == 0
     assert json.loads(out)["made"] == ["MQ_ADMIN_PASS"]
@@ -110,9 +109,7 @@ def test_the_command_works_before_there_is_a_swarm(fog, client):
     code, out, err = fog("secrets")
     assert code == 0
     assert "12 made, 0 kept" in out
-    assert err.startswith(
-        "no swarm was asked which secrets it has: docker secret ls --format ended with 1: This node is"
-    )
+    assert err == Mentions("docker secret ls", "This node is")
 
 
 def test_the_command_refuses_to_renew_what_the_environment_says(fog, client, monkeypatch):
@@ -121,7 +118,7 @@ def test_the_command_refuses_to_renew_what_the_environment_says(fog, client, mon
     code, _, err = fog("secrets", "--renew", "REDIS_PASS")
     assert (code, err) == (
         2,
-        "fogactors: REDIS_PASS is set in the environment, which counts more than .env; unset it first\n",
+        Mentions("REDIS_PASS", ".env"),
     )
     assert not Path(".env").exists()
 

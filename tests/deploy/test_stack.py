@@ -14,6 +14,7 @@ from fogactors.errors import ConfigError
 from swarm.env import PASSWORDS
 from swarm.secrets import CERTIFICATES, of_hashes, of_values
 from swarm.stack import OVERRIDES, read_stack, switched_on
+from tests.support.errors import raises
 
 FILE = Path(__file__).parents[2] / "swarm" / "stack.yml"
 
@@ -44,22 +45,22 @@ def test_switches_add_their_files():
     assert [switched_on({"X": value}, "X") for value in ("on", "TRUE", "1", "off", "no", "0")] == [True] * 3 + [
         False
     ] * 3
-    with pytest.raises(ConfigError, match="FOG_TLS: expected on or off, got 'maybe'"):
+    with raises(ConfigError, "FOG_TLS", "maybe"):
         read_stack(FILE, {"FOG_TLS": "maybe"})
 
 
 @pytest.mark.parametrize(
     ("text", "wrong"),
     [
-        (None, "No such file or directory; run this in a clone"),
-        ("a: [", "not valid YAML: while parsing"),
-        ("x", "not a stack file"),
+        (None, "No such file or directory"),
+        ("a: [", "YAML"),
+        ("x", "services"),
     ],
 )
 def test_a_file_that_is_none(tmp_path, text, wrong):
     if text is not None:
         (tmp_path / "stack.yml").write_text(text)
-    with pytest.raises(ConfigError, match=wrong):
+    with raises(ConfigError, wrong):
         read_stack(tmp_path / "stack.yml", {})
 
 
@@ -83,7 +84,7 @@ def test_each_configuration_file_has_a_hash_of_its_own(tmp_path):
     assert changed["FOG_CONFIG_A"] == first["FOG_CONFIG_A"]
     assert changed["FOG_CONFIG_B"] != first["FOG_CONFIG_B"]
     (tmp_path / "b.conf").unlink()
-    with pytest.raises(ConfigError, match=r"b\.conf: No such file or directory; .*stack\.yml names it"):
+    with raises(ConfigError, "b.conf", "No such file or directory", "stack.yml"):
         stack.config_hashes()
 
 

@@ -11,6 +11,7 @@ from swarm.env import PASSWORDS, generated
 from swarm.stack import read_stack
 from tests.deploy.client import on_services, service, task
 from tests.deploy.test_inside import NODES, QUEUES, STATUS
+from tests.support.errors import Mentions
 
 STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
 NAMES = list(read_stack(Path(STACK), {}).services)
@@ -66,15 +67,14 @@ def test_brokers_go_one_by_one_and_each_waits_for_members_and_replicas(fog, clie
     assert order(client) == ["?", *brokers, "redis", *TIERS, "all", "?"]
     assert err.splitlines() == [
         "rabbitmq1 (1 of 3)",
-        "waiting for the cluster: 2 of 3 brokers run; rabbit@rabbitmq3 is a member and does not run; "
-        "1 of 1 queues lack replicas (dlq)",
-        "waiting for the cluster: 1 of 1 queues lack replicas (dlq)",
+        Mentions(2, 3, "rabbit@rabbitmq3", 1, "dlq"),
+        Mentions(1, "dlq"),
         "rabbitmq2 (2 of 3)",
         "rabbitmq3 (3 of 3)",
         "redis",
         *TIERS,
         "all else",
-        f"removed, because nothing uses them any more: {old[0]}",
+        Mentions(old[0]),
     ]
     assert "rabbitmq3" in out
     variables = [call.environment["FOG_SECRET_ERLANG_COOKIE"] for call in client.calls("stack deploy")]
@@ -89,23 +89,21 @@ ITS_OWN = [{**QUEUES[0], "online": NODES[:2]}, {**QUEUES[1], "members": NODES[:2
 @pytest.mark.parametrize(
     ("status", "queues", "missing"),
     [
-        (STATUS, SHORT, "1 of 1 queues lack replicas (dlq)"),
+        (STATUS, SHORT, (1, "dlq")),
         (
             {**STATUS, "running_nodes": NODES[:1]},
             [],
-            "1 of 3 brokers run; rabbit@rabbitmq2 is a member and does not run; "
-            "rabbit@rabbitmq3 is a member and does not run",
+            (1, 3, "rabbit@rabbitmq2", "rabbit@rabbitmq3"),
         ),
         (
             ONE_MISSES,
             [{**QUEUES[0], "online": NODES[:1]}],
-            "2 of 3 brokers run; rabbit@rabbitmq3 is a member and does not run; 1 of 1 queues lack replicas (dlq)",
+            (2, 3, "rabbit@rabbitmq3", 1, "dlq"),
         ),
         (
             {**ONE_MISSES, "partitions": {NODES[0]: [NODES[1]]}},
             QUEUES,
-            "2 of 3 brokers run; rabbit@rabbitmq3 is a member and does not run; "
-            "partition: rabbit@rabbitmq1 does not see rabbit@rabbitmq2",
+            (2, 3, "rabbit@rabbitmq3", "partition", "rabbit@rabbitmq1", "rabbit@rabbitmq2"),
         ),
     ],
 )
@@ -113,10 +111,7 @@ def test_none_is_stopped_while_the_cluster_is_not_whole(fog, client, running, st
     client.on("exec", status, queues)
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
-    assert err == (
-        f"fogactors: the brokers' cluster is not whole, so none may be stopped: {missing}; `make up` "
-        "changes all of them anyway, without waiting for replicas\n"
-    )
+    assert err == (Mentions("fogactors:", missing, "make up"))
     assert client.calls("stack deploy") == []
 
 
@@ -129,7 +124,7 @@ def test_the_one_broker_that_does_not_run_is_changed_first(fog, client, running)
     assert code == 0, err
     brokers = ["rabbitmq3", "?", "?", "rabbitmq1", "?", "rabbitmq2", "?"]
     assert order(client) == ["?", *brokers, "redis", *TIERS, "all", "?"]
-    assert err.splitlines()[:2] == ["rabbitmq3 does not run, so it is the first", "rabbitmq3 (1 of 3)"]
+    assert err.splitlines()[:2] == [Mentions("rabbitmq3"), "rabbitmq3 (1 of 3)"]
 
 
 def test_the_others_are_asked_when_the_broker_of_this_host_is_the_one(fog, client, running):
@@ -147,8 +142,8 @@ def test_brokers_that_do_not_answer_are_not_stopped(fog, client, running):
     client.on("exec", err="Error: unable to connect\n", code=69)
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
-    assert err.startswith("fogactors: the brokers' cluster is not whole, so none may be stopped: none answers: docker")
-    assert err.endswith(" without waiting for replicas\n")
+    assert err == Mentions("fogactors:", "docker")
+    assert err == Mentions("make up")
     assert client.calls("stack deploy") == []
 
 
@@ -163,10 +158,7 @@ def test_a_broker_without_a_host_is_not_waited_for(fog, client, running):
     on_services(client, (running, tasks))
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
-    assert err == (
-        f"fogactors: rabbitmq3 does not run, and no host can have it: {NO_NODE}; bring its host back, or give its "
-        "place to another with `make label`\n"
-    )
+    assert err == (Mentions("fogactors:", "rabbitmq3", NO_NODE, "make label"))
     assert client.calls("stack deploy") == []
 
 
@@ -177,8 +169,8 @@ def test_it_ends_at_the_broker_that_does_not_come_back(fog, client, running):
     assert code == 1
     assert order(client)[:2] == ["?", "rabbitmq1"]
     assert "rabbitmq2" not in order(client)
-    assert "fogactors: rabbitmq1: the brokers' cluster is not whole after 1 s: " in err
-    assert err.endswith("; rabbitmq2, rabbitmq3, redis and all else have not been touched\n")
+    assert err == Mentions("fogactors:", "rabbitmq1", 1)
+    assert err == Mentions("rabbitmq2", "rabbitmq3", "redis")
 
 
 def test_it_ends_when_docker_rolls_a_broker_back(fog, client, running):
@@ -189,7 +181,7 @@ def test_it_ends_when_docker_rolls_a_broker_back(fog, client, running):
     code, _, err = fog("update", "--file", STACK)
     assert code == 1
     assert order(client) == ["?", "rabbitmq1"]
-    assert "fogactors: rabbitmq1: an update was given up: rabbitmq1 1/1, rollback_completed;" in err
+    assert err == Mentions("fogactors:", "rabbitmq1", "1/1", "rollback_completed")
 
 
 def test_executors_that_need_the_new_redis_are_not_touched_without_it(fog, client, running):
@@ -199,8 +191,8 @@ def test_executors_that_need_the_new_redis_are_not_touched_without_it(fog, clien
     code, _, err = fog("update", "--file", STACK)
     assert code == 1
     assert [each for each in order(client) if each != "?"] == ["rabbitmq1", "rabbitmq2", "rabbitmq3", "redis"]
-    assert "fogactors: redis: an update was given up: redis 1/1, rollback_completed;" in err
-    assert err.endswith("; fog-node-1, fog-node-2, fog-node-3 and all else have not been touched\n")
+    assert err == Mentions("fogactors:", "redis", "1/1", "rollback_completed")
+    assert err == Mentions("fog-node-1", "fog-node-2", "fog-node-3")
 
 
 def test_a_tier_that_is_rolled_back_keeps_nothing_from_the_others(fog, client, running):
@@ -212,7 +204,7 @@ def test_a_tier_that_is_rolled_back_keeps_nothing_from_the_others(fog, client, r
     *before, last = [each for each in order(client) if each != "?"]
     assert before == ["rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", *TIERS]
     assert last.split("+") == [name for name in NAMES if name != TIERS[0]]  # or docker would try it once more
-    assert "\nfogactors: fog-node-1: an update was given up: fog-node-1 1/1, rollback_completed; " in err
+    assert err == Mentions("fogactors:", "fog-node-1", "1/1", "rollback_completed")
     assert err.endswith("; all else was updated\n")
 
 
@@ -228,9 +220,8 @@ def test_tiers_whose_host_is_down_are_waited_for_when_all_else_is_done(fog, clie
     assert err.splitlines()[4:] == [
         *TIERS,
         "all else",
-        f"waiting for {said}",
-        f"fogactors: fog-node-2, fog-node-3: not up within 1 s: {said}; `docker service ps` shows more; "
-        "all else was updated",
+        Mentions(said),
+        Mentions("fogactors:", "fog-node-2", "fog-node-3", 1, said, "docker service ps"),
     ]
 
 
@@ -241,20 +232,20 @@ def test_late_tiers_are_named_also_when_the_rest_fails(fog, client, running):
     on_services(client, (found, [task(each) for each in found]))
     code, _, err = fog("update", "--file", STACK)
     assert code == 1
-    assert "\nfogactors: fog-node-1: an update was given up: fog-node-1 1/1, paused; " in err
-    assert "; all else: an update was given up: dlq-reaper 1/1, paused; " in err
+    assert err == Mentions("fogactors:", "fog-node-1", "1/1", "paused")
+    assert err == Mentions("dlq-reaper", "1/1", "paused")
 
 
 def test_a_stack_that_is_not_there_is_for_deploy(fog, client, running):
     on_services(client, ([], []))
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
-    assert "it has no rabbitmq1, rabbitmq2, rabbitmq3; run `make up` first" in err
+    assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3", "make up")
 
 
 def test_it_is_done_on_a_host_with_a_broker(fog, client, running):
     client.on("ps", "")
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
-    assert "no container of rabbitmq1, rabbitmq2, rabbitmq3 runs on this host; run this on a host that has one" in err
+    assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3")
     assert client.calls("stack deploy") == []

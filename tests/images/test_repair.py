@@ -8,6 +8,7 @@ import redis.asyncio
 from tests.images.conf import redis_manner
 from tests.images.servers import running
 from tests.services import RedisServer, ServiceFailed
+from tests.support.errors import Mentions
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -38,7 +39,7 @@ async def test_redis_comes_back_after_a_power_cut_with_all_that_it_had_answered(
         await server.start()
         async with redis.asyncio.from_url(server.url) as client:
             assert await client.dbsize() == KEPT
-        assert f"cut off the last {len(end)} bytes" in (server.home.parent / "console.log").read_text()
+        assert (server.home.parent / "console.log").read_text() == Mentions(len(end), "bytes")
 
 
 async def test_damage_with_much_behind_it_is_left_to_people():

@@ -36,6 +36,7 @@ from tests.integration.fog import Fog, Services
 from tests.integration.page import free_port, shows
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.store.walled import AclRedis
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -240,7 +241,7 @@ async def test_a_role_whose_part_of_the_topology_is_missing_says_so(fog: Fog, wa
         light = await fog.executor("light", **walled.as_("light"))  # not its concern
         reaper = await fog.run("run", "dlq-reaper", **walled.as_("reaper"))
         assert reaper.code == 2, reaper
-        assert "queue results.pending is missing; run `fogactors topology apply`" in " ".join(reaper.said)
+        assert " ".join(reaper.said) == Mentions("results.pending", "fogactors topology apply")
         assert (await light.stop()).code == 0
     finally:
         assert (await fog.run("topology", "apply", **walled.as_("boss"))).code == 0
@@ -253,7 +254,7 @@ async def test_a_service_is_called_each_side_under_a_user_of_its_own(walled: Wal
 
     service = f"t{uuid4().hex[:8]}.rpc"
     async with RPCServer(walled.amqp_url("server"), service) as server, RPCClient(walled.amqp_url("caller")) as caller:
-        with pytest.raises(NoSuchService, match="it has no queue"):
+        with raises(NoSuchService, code="no_queue"):
             await caller.call(service, 1)
         server.register_handler(twice)
         await server.start()
@@ -266,7 +267,7 @@ async def test_a_service_is_called_each_side_under_a_user_of_its_own(walled: Wal
             with pytest.raises(AccessRefused):
                 await server.session.bus.declare(Topology(queues=(Queue(name),)))
         await server.stop()
-        with pytest.raises(NoSuchService, match="its queue has no consumer"):
+        with raises(NoSuchService, code="no_consumer"):
             await caller.call(service, 1)
 
 

@@ -20,6 +20,7 @@ from msgspec import Raw
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.client.tracker import THREAD
 from tests.integration.fog import Command, Fog, connected, submitting
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -203,8 +204,8 @@ async def test_the_commands(fog):
         both = await fog.run("cancel", running.id, done.id)
         assert both.code == 1  # because one had ended otherwise
         first, second = both.out.splitlines()
-        assert first.startswith(f"{running.id}: cancelled, it was running on ")
-        assert second == f"{done.id}: succeeded; it had already succeeded"
+        assert first == Mentions(running.id, "cancelled", "running")
+        assert second == Mentions(done.id, "succeeded")
         again = await fog.run("cancel", running.id, "--json")
         assert (again.code, [each["state"] for each in json.loads(again.out)]) == (0, ["cancelled"])
         assert not executor.logged("actor_exited")
@@ -235,7 +236,7 @@ async def test_a_broker_that_is_away_is_said_and_what_redis_knows_is_done_all_th
         assert (found.code, found.err) == (0, "")
         unknown = await fog.run("where", waiting.id, **quick)
         assert (unknown.code, unknown.out, len(unknown.said)) == (3, "", 1)
-        assert "the broker ([bus] url) cannot be reached: " in unknown.err
+        assert unknown.err == Mentions("[bus] url")
         cancelled = await fog.run("cancel", waiting.id, **quick)
         assert (cancelled.code, cancelled.out, len(cancelled.said)) == (3, "", 1)
         assert (

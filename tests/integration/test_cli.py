@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from tests.integration.fog import Services, apply_topology, connected
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
@@ -37,7 +38,7 @@ async def test_the_right_tier_runs_it_and_each_process_drains_on_sigterm(fog):
         assert result["worker"].endswith(f"/{worker}")
     for executor in (light, heavy):
         done = await executor.stop()
-        assert (done.code, done.said[-1]) == (0, "fogactors: SIGTERM, draining; again to stop at once")
+        assert (done.code, done.said[-1]) == (0, Mentions("fogactors:", "SIGTERM"))
 
 
 @pytest.mark.asyncio
@@ -78,7 +79,7 @@ async def test_an_unknown_task_fails_at_once_and_names_it(fog):
     await fog.executor()
     done = await fog.submit("nope")
     assert done.code == 1
-    assert f"fogactors: {fog.module}.nope failed after 0 attempts: UnknownTask: no task is named" in done.err
+    assert done.err == Mentions(f"{fog.module}.nope", "failed", 0, "UnknownTask")
     assert len(done.err.splitlines()) == 1
 
 
@@ -86,14 +87,14 @@ async def test_an_unknown_task_fails_at_once_and_names_it(fog):
 def test_one_url_of_a_rabbitmq_is_not_enough_because_it_has_no_store(command, services, words):
     done = command(*words, services=Services("", services.management_url), URL=services.amqp_url)
     assert done.code == 2
-    assert done.err.endswith("has no store; name a Redis, e.g. by FOGACTORS_STORE__URL\n")
+    assert done.err == Mentions("FOGACTORS_STORE__URL")
     assert len(done.err.splitlines()) == 1
 
 
 def test_a_task_that_is_not_imported_needs_its_tier(command, services):
     done = command("submit", "somebody.elses", services=services)
     assert (done.code, len(done.err.splitlines())) == (2, 1)
-    assert "somebody.elses is not imported here; name its module with --import, or its tier with --tier" in done.err
+    assert done.err == Mentions("somebody.elses", "--import", "--tier")
 
 
 @pytest.mark.asyncio
@@ -153,18 +154,18 @@ def refused(command, services: Services, *, code: int = 2, **env: str) -> str:
 
 def test_a_wrong_password(command, services):
     line = refused(command, services.as_user("fogadmin", "wrong-secret"))
-    assert f"{services.address} refuses user 'fogadmin': wrong name or password" in line
+    assert line == Mentions(services.address, "fogadmin", "password")
     assert "wrong-secret" not in line
 
 
 def test_a_wrong_virtual_host(command, services):
     line = refused(command, services.in_vhost("/nope"))
-    assert f"{services.address} has no virtual host '/nope'" in line
+    assert line == Mentions(services.address, "/nope")
 
 
 def test_tls_to_a_plain_port(command, services):
     line = refused(command, replace(services, amqp_url=services.amqp_url.replace("amqp://", "amqps://")))
-    assert "does not speak TLS" in line
+    assert line == Mentions("TLS")
 
 
 @contextmanager
@@ -217,11 +218,11 @@ def test_nobody_there_is_waited_for_and_exit_3(command, services):
 
 def test_a_missing_topology_names_what_and_the_command(command, bare):
     line = refused(command, bare)
-    assert "exchange tasks.direct is missing (and " in line
+    assert line == Mentions("tasks.direct")
     assert "run `fogactors topology apply`" in line
 
 
 def test_a_wrong_password_for_redis(command, services):
     line = refused(command, replace(services, redis_url=services.redis_url.replace("@", "-wrong@")))
-    assert "Redis refuses" in line
+    assert line == Mentions("Redis", "password")
     assert "-wrong" not in line

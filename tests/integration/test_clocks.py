@@ -19,6 +19,7 @@ from fogactors import RPCClient, TaskQueue
 from fogactors.errors import CallTimeout, TaskExpired
 from tests.integration import clock_process
 from tests.integration.fog import DEADLINE_S, Fog, Services, submitting
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -74,7 +75,7 @@ async def test_tasks_keep_their_times_on_nodes_whose_clocks_are_wrong(fog: Fog, 
             await (await submitter.submit_raw(f"{fog.module}.{name}", raw, **wishes)).result(timeout=DEADLINE_S)
 
         async def expires() -> None:
-            with pytest.raises(TaskExpired, match=r"this machine's clock is .* the store's"):
+            with raises(TaskExpired, "clock"):
                 await result("add", {"a": 1}, delay_s=2, deadline_s=0.5)
 
         for number in range(4):  # so that both have some

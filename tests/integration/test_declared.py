@@ -20,6 +20,7 @@ from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.access import User, user_definitions
 from fogactors.wire.topology import EVENTS
 from tests.integration.fog import Done, Services, connected
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.versions]
@@ -109,7 +110,7 @@ def test_what_the_broker_never_changes_is_told_before_anything_is(shop, bare):
     applied = shop("apply")
     assert (applied.code, applied.out) == (2, "")
     first = next(line for line in lines if line.endswith(REPLACE))
-    assert applied.err == f"fogactors: {first} (nothing was changed)\n"
+    assert applied.err == Mentions("fogactors:", first)
     assert shop("diff").out == diff.out
     as_json = json.loads(shop("diff", "--json").out)
     assert {each["what"] for each in as_json if each["fatal"]} == {
@@ -150,7 +151,7 @@ async def _hold(services: Services) -> None:
 def test_a_virtual_host_of_its_own(shop, bare):
     services = bare.in_vhost(f"{bare.vhost}-own")
     lacking = shop("apply", services=services)
-    assert (lacking.code, lacking.err.endswith("create it, or correct [bus] url\n")) == (2, True), lacking.err
+    assert (lacking.code, lacking.err == Mentions("[bus] url")) == (2, True), lacking.err
     try:
         assert shop("apply", "--create-vhost", services=services).out.startswith(f"{COUNT}: ")
         assert shop("apply", "--create-vhost", services=services).out == f"{COUNT}: all there already\n"

@@ -16,6 +16,7 @@ from tests.cli.test_up import running
 from tests.integration.fog import Command, Services
 from tests.pythons import find_python
 from tests.support.cache import cached, environment
+from tests.support.errors import Mentions
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/django.md").read_text()
@@ -138,7 +139,9 @@ def test_what_is_wrong_is_said_in_one_line(site: Site):
     worker = ("-m", "fogactors", "worker")
     missing = site.run(*worker, "fogactors.contrib.django:default", code=2, DJANGO_SETTINGS_MODULE="")
     assert "You must either define the environment variable DJANGO_SETTINGS_MODULE" in missing
-    assert "fogactors.contrib.django:other is no Service" in site.run(*worker, "fogactors.contrib.django:other", code=2)
+    assert site.run(*worker, "fogactors.contrib.django:other", code=2) == Mentions(
+        "fogactors.contrib.django:other", "Service"
+    )
     with (site.folder / "mysite/settings.py").open("a") as settings:
         settings.write('TASKS["default"]["QUEUES"] = ["default", "mails"]\n')
         settings.write('TASKS["patient"]["OPTIONS"]["retries"] = 1\n')
@@ -150,6 +153,6 @@ def test_what_is_wrong_is_said_in_one_line(site: Site):
     )
     tries = "".join(f"try: {each}\nexcept Exception as error: print(error)\n" for each in mistakes)
     mails, retries, typo, _durability_warning = site.shell(f"\n{tries}").splitlines()
-    assert mails == "there is no tier 'mails'; there are: light, medium, heavy"
-    assert retries == "OPTIONS of TASKS['patient']: Object contains unknown field `retries`"
+    assert mails == Mentions("mails", "light", "medium", "heavy")
+    assert retries == Mentions("OPTIONS", "TASKS['patient']", "retries")
     assert typo.startswith("Could not find backend 'fogactors.contrib.django.FogBackend'")

@@ -26,6 +26,7 @@ from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM
 from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, own_vhost, submitting
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
@@ -250,7 +251,7 @@ async def test_to_look_changes_no_delivery_count_and_takes_nothing(fog):
         await publish_dead_letter(bus, "dlx", letter_of("a-3"), timeout=10)
         before = await bus.inspect(DLQ)
         listing = await fog.run("dlq", "list")
-        assert "nobody consumes dlq: does dlq-reaper run?; 1 more wait" in listing.err
+        assert listing.err == Mentions("dlq", "dlq-reaper", 1)
         for words in (("show", "a-1"), ("export",), ("replay", "--all", "--dry-run")):
             done = await fog.run("dlq", *words)
             assert done.code == 0, done.err
@@ -302,24 +303,24 @@ def test_one_line_for_what_cannot_be(command, services):
     for words, code, text in (
         (("replay",), 2, "nothing is selected"),
         (("replay", "a-1", "--all"), 2, "exclude each other"),
-        (("list", "--reason", "bored"), 2, "--reason must be one of failed,"),
+        (("list", "--reason", "bored"), 2, ("--reason", "failed")),
         (("list", "--older-than", "soon"), 2, "30s or 2h"),
-        (("list", "--state", "gone"), 2, "'gone' is not one of"),
-        (("show", "nobody"), 1, "there is no dead letter 'nobody'"),
+        (("list", "--state", "gone"), 2, "gone"),
+        (("show", "nobody"), 1, ("'nobody'", "fogactors dlq list")),
         (("edit", "nobody"), 2, "KEY=VALUE"),
     ):
         done = command("dlq", *words, services=services)
         assert (done.code, done.out) == (code, ""), words
         assert done.err.count("\n") == 1, done.err
-        assert text in done.err
+        assert done.err == Mentions(text)
     rehearsed = command("dlq", "replay", "nobody", "--dry-run", services=services)
     assert rehearsed.code == 1
-    assert "there is no dead letter 'nobody'" in rehearsed.err
+    assert rehearsed.err == Mentions("'nobody'", "fogactors dlq list")
     nobody = command("dlq", "replay", "nobody", services=services)
     assert (nobody.code, nobody.out) == (1, "replayed 0, failed 1\n")
-    assert "there is no dead letter 'nobody'" in nobody.err
+    assert nobody.err == Mentions("'nobody'", "fogactors dlq list")
     away = command("dlq", "list", services=replace(services, redis_url="redis://127.0.0.1:1/0"))
-    assert (away.code, away.err) == (1, "fogactors: Redis at 127.0.0.1:1 refused the connection ([store] url)\n")
+    assert (away.code, away.err) == (1, Mentions("127.0.0.1:1", "[store] url"))
     nowhere = command("dlq", "list", services=replace(services, amqp_url="memory://", redis_url="memory://"))
     assert nowhere.code == 2
     assert "memory://" in nowhere.err

@@ -12,6 +12,7 @@ import pytest
 from fogactors.errors import TaskFailed, WorkerLost
 from tests.integration import memory_tasks as tasks
 from tests.integration.fog import parked, submitting
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -58,7 +59,7 @@ async def test_a_task_that_is_killed_each_time_ends_as_worker_lost_while_others_
     assert others >= DELIVERIES
     crashes = executor.logged("WorkerCrashed")
     assert [line["message_id"] for line in crashes] == [handle.id] * DELIVERIES
-    assert all("SIGKILL, as the kernel does when the memory" in line["error"] for line in crashes)
+    assert all(line["error"] == Mentions("SIGKILL") for line in crashes)
     assert not executor.logged("ActorExited")
 
 
@@ -74,7 +75,7 @@ async def test_a_task_over_its_memory_limit_is_killed_during_the_run(fog, tmp_pa
         result = await handle.outcome(30)
         assert (result.state, result.error.type, result.attempts) == ("failed", "MemoryLimitExceeded", 1)
         assert f"task {tasks.greed.name} took " in result.error.message
-        assert "more than its limit of 200 MiB" in result.error.message
+        assert result.error.message == Mentions(200)
         assert (result.finished - result.started).total_seconds() < tasks.GREED_S / 2
         with pytest.raises(TaskFailed, match="MemoryLimitExceeded"):
             await handle.result(1)

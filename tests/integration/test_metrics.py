@@ -5,6 +5,7 @@ import pytest
 from fogactors import EventBus, PermanentError
 from tests.integration.fog import connected
 from tests.integration.page import Scraped, free_port, shows
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -94,5 +95,5 @@ async def test_a_sink_without_a_port_says_so(fog):
     done = await fog.start("run", "metrics-sink").wait()
     assert (done.code, done.said) == (
         2,
-        ["fogactors: [metrics] port is 0: name the port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464"],
+        [Mentions("[metrics] port", "FOGACTORS_METRICS__PORT")],
     )

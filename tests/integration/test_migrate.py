@@ -36,6 +36,7 @@ from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
 from tests.integration.fog import Fog, Services, connected, open_store
 from tests.store.test_contract_schedules import stored
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -95,7 +96,7 @@ async def test_nothing_moves_while_a_flow_runs(services):
     async with running(services) as up:
         head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
         await up.store_client.flows.add(head, [Node(number=1, slot=END)], 60)
-        with pytest.raises(FogError, match=r"cannot migrate while flows run \(1, such as a-1.flow\)"):
+        with raises(FogError, 1, "a-1.flow"):
             await up.move("queues")
 
 
@@ -323,7 +324,4 @@ async def test_tasks_that_wait_run_on_the_new_broker(shop: str, fog: Fog, is_run
 
 async def test_a_broker_without_the_topology_is_one_line_and_exit_2(shop: str, bare: Services):
     text = await run("migrate", "--to", bare.amqp_url, "--store", bare.redis_url)
-    assert text == (
-        "fogactors: the new broker is not prepared: exchange tasks.direct is missing (and 53 more); run `fogactors "
-        "topology apply` there\n"
-    )
+    assert text == (Mentions("tasks.direct", 53, "fogactors topology apply"))

@@ -13,6 +13,7 @@ from fogactors.ops.queues import Queues, read_queues
 from fogactors.runtime.connect import connect
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
 from tests.integration.fog import Services, connected
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -65,14 +66,14 @@ async def test_without_the_management_api_lengths_are_known(fog):
     alone = replace(fog.services, management_url="http://nobody:x@127.0.0.1:1")
     done = await fog.run("queues", QUEUE, services=alone)
     [line] = done.said
-    assert line.startswith("fogactors: the other columns are unknown: the management API at http://127.0.0.1:1 ")
+    assert line == Mentions("fogactors:", "http://127.0.0.1:1")
     assert [row.split() for row in done.out.splitlines()[1:]] == [[QUEUE, "3", "0"]]
 
 
 @pytest.mark.also_up
 async def test_a_name_that_no_queue_has_is_an_error(fog):
     done = await fog.run("queues", "nix")
-    assert (done.code, done.said[-1]) == (1, "fogactors: the broker has no queue nix")
+    assert (done.code, done.said[-1]) == (1, Mentions("fogactors:", "nix"))
 
 
 @pytest.mark.also_up

@@ -23,6 +23,7 @@ from fogactors.ops.probe import ask
 from tests.integration.fog import DEADLINE_S, Fog, connected, submitting
 from tests.integration.page import free_port
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
@@ -256,7 +257,7 @@ async def test_a_permission_that_is_taken_away_is_no_task_s_fault(fog):
             admin.execute_command("ACL", "SETUSER", name, "-@write", "-@scripting")
             submit = fog.start_submit("add", "a=1")
             told = await executor.line("ResultStoreUnavailable")
-            assert "Redis refuses" in told
+            assert told == Mentions("Redis", "password")
             admin.execute_command("ACL", "SETUSER", name, *everything)
             assert (await submit.wait()).out == "2\n"
             assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]

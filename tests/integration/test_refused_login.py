@@ -12,6 +12,7 @@ from fogactors.errors import AccessRefused
 from fogactors.messaging import Session
 from fogactors.testing import EventRecorder
 from tests.integration.fog import DEADLINE_S
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -40,7 +41,7 @@ async def test_a_password_that_became_wrong_is_not_tried_four_times_a_second_for
             await recorder.wait_for(SupervisorPaused, where=lambda event: event.delay_s > 1.5, timeout=DEADLINE_S)
             refused = recorder.of(RestartFailed)[-1].error
             assert isinstance(refused, AccessRefused)
-            assert "refuses user 'turned-away': wrong name or password" in str(refused)
+            assert str(refused) == Mentions("turned-away", "password")
             assert "\n" not in str(refused)
             password("right")
             await recorder.wait_for(

@@ -14,6 +14,7 @@ from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, TopologyMismatch
 from fogactors.runtime.connect import wait_for_servers
 from tests.integration.fog import DEADLINE_S, apply_topology
+from tests.support.errors import raises
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -59,10 +60,10 @@ async def test_it_waits_for_its_user_as_well(services):
 
 
 async def test_it_ends_with_the_same_words_when_the_time_is_over(bare):
-    with pytest.raises(TopologyMismatch, match=r"is missing \(and "):
+    with raises(TopologyMismatch, "fogactors topology apply"):
         await opened(settings(bare, 1.0), anyio.Event())
     nobody = bare.as_user("nobody", "x").amqp_url
-    with pytest.raises(AccessRefused, match=r"the broker \(\[bus\] url\) refuses"):
+    with raises(AccessRefused, "[bus] url"):
         await opened(settings(bare, 1.0, nobody), anyio.Event())
 
 

@@ -19,6 +19,7 @@ from fogactors.ops.status import read_status
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING, TASKS
 from tests.integration.fog import Fog, Services, apply_topology, connected, open_store
 from tests.integration.own import Own
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -146,5 +147,5 @@ async def test_services_that_are_down_are_told_one_by_one(own):
     await see(own.services, "refused the connection ([store] url)")
     await own.broker.kill9()
     broker, redis = await found(own.services)
-    assert broker.startswith("the broker ([bus] url) cannot be reached: ")
-    assert redis.startswith("Redis at ")
+    assert broker == Mentions("[bus] url")
+    assert redis == Mentions("[store] url")

@@ -17,6 +17,7 @@ from fogactors.store.client import RedisStore
 from tests.integration.fog import Fog, Services
 from tests.integration.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
@@ -103,10 +104,10 @@ async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
 async def test_a_plain_client_gets_nowhere(fog: Fog, secure: Secure):
     done = await fog.run("run", "dlq-reaper", services=secure.services, BUS__BOOT_WAIT_S="1")
     assert done.code == 2, done
-    assert "does not speak plain AMQP" in done.said[0]
+    assert done.said[0] == Mentions("AMQP")
     done = await fog.run("topology", "diff", services=secure.services)
     assert done.code == 3, done
-    assert "the management API" in done.said[0]
+    assert done.said[0] == Mentions("management API")
     store = RedisStore(secure.services.redis_url)
     try:
         with pytest.raises(StoreError):
@@ -121,10 +122,10 @@ async def test_servers_that_another_authority_has_signed_are_refused_in_one_line
         done = await fog.run(*words, **wrong)
         assert done.code == 2, done
         assert len(done.said) == 1
-        assert "shows a certificate that is not trusted" in done.said[0]
+        assert done.said[0] == Mentions("certificate")
     store = RedisStore(secure.redis.url.replace(str(secure.ca), str(secure.foreign)))
     try:
-        with pytest.raises(StoreRejected, match="shows a certificate that is not trusted"):
+        with raises(StoreRejected, "certificate"):
             await store.open()
     finally:
         await store.close()
@@ -133,7 +134,7 @@ async def test_servers_that_another_authority_has_signed_are_refused_in_one_line
 async def test_tls_to_servers_that_are_plain_is_refused(fog: Fog, secure: Secure, shared_services: Services):
     done = await fog.run("run", "dlq-reaper", **{**secure.on(), "services": shared_services})
     assert done.code == 2, done
-    assert "does not speak TLS here" in done.said[0]
+    assert done.said[0] == Mentions("TLS")
 
 
 async def test_the_name_in_the_certificate_counts(fog: Fog, secure: Secure):
@@ -141,4 +142,4 @@ async def test_the_name_in_the_certificate_counts(fog: Fog, secure: Secure):
     other_name = Services(services.amqp_url.replace("127.0.0.1", "127.1"), "", services.redis_url)
     done = await fog.run("run", "dlq-reaper", **{**secure.on(), "services": other_name})
     assert done.code == 2, done
-    assert "shows a certificate that is not trusted: Hostname mismatch" in done.said[0]
+    assert done.said[0] == Mentions("Hostname mismatch")

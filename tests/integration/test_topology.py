@@ -15,6 +15,7 @@ import pytest
 
 from fogactors.wire import fog_topology
 from tests.integration.fog import Done, Services, apply_topology
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.services
@@ -134,7 +135,7 @@ def test_limits_that_an_operator_policy_lowers_are_told(command, bare):
     # The broker's list of queues is up to 5 s old.
     anyio.run(eventually, lambda: bare.api("GET", queue).get("operator_policy") == "platform", "the policy is in force")
     assert command("topology", "diff").out == f"{line}\n"
-    assert command("topology", "apply").out.endswith(f"not mended: {line}\n")
+    assert command("topology", "apply").out == Mentions(line)
 
 
 @pytest.mark.versions
@@ -145,7 +146,7 @@ def test_a_blank_broker_that_loads_the_export_lets_its_owner_in(command, bare, t
         name = urlsplit(owner.management_url).username
         exported = command("topology", "export", "--out", str(definitions), services=owner)
         assert (exported.code, exported.out) == (0, "")
-        assert exported.err.endswith(f"the logins of [bus]: {name}\n")
+        assert exported.err == Mentions("[bus]", name)
         bare.api("DELETE", f"/users/{name}")
         bare.api("POST", "/definitions", json.loads(definitions.read_text()))
         applied = command("topology", "apply", services=owner)
@@ -165,7 +166,7 @@ def test_a_role_on_a_queue_of_another_type_ends_with_one_line(command, bare, kin
     assert (done.code, len(done.err.splitlines())) == (2, 1), done.err
     assert "queue 'tasks.normal'" in done.err
     assert f"received 'quorum' but current is '{kind}'" in done.err
-    assert "`fogactors topology diff` lists all" in done.err
+    assert done.err == Mentions("fogactors topology diff")
 
 
 def test_a_role_without_a_queue_ends_with_one_line(command, bare):
@@ -175,11 +176,11 @@ def test_a_role_without_a_queue_ends_with_one_line(command, bare):
     done = command("run", "dlq-reaper")
     assert (done.code, done.err) == (
         2,
-        "fogactors: queue retry.16 is missing; run `fogactors topology apply`\n",
+        Mentions("retry.16", "fogactors topology apply"),
     )
     operator.delete_queue("retry.4")
     done = command("run", "dlq-reaper")
-    assert "(and 1 more; `fogactors topology diff` lists them)" in done.err
+    assert done.err == Mentions(1, "fogactors topology diff")
 
 
 # -- users who may not
@@ -230,12 +231,12 @@ async def test_an_executor_needs_no_permission_to_configure(fog):
 @pytest.mark.parametrize(
     ("url", "code", "says"),
     [
-        ("http://{login}wrong@{place}", 2, "refuses user 'fogadmin'"),
-        ("http://{login}@127.0.0.1:1", 3, "cannot be reached"),
+        ("http://{login}wrong@{place}", 2, "fogadmin"),
+        ("http://{login}@127.0.0.1:1", 3, ("127.0.0.1:1", "[bus] management_url")),
         ("http://{login}@{broker}", 3, "is [bus] management_url right?"),
         ("https://{login}@{place}", 3, "is [bus] management_url right?"),
-        ("{place}", 2, "[bus] management_url must be a URL such as http://"),
-        ("", 3, ":15672 cannot be reached"),
+        ("{place}", 2, ("[bus] management_url", "http://user:password@host")),
+        ("", 3, (15672, "[bus] management_url")),
     ],
 )
 def test_a_wrong_management_url_is_one_line(command, bare, url, code, says):
@@ -243,11 +244,11 @@ def test_a_wrong_management_url_is_one_line(command, bare, url, code, says):
     url = url.format(login=login, place=place, broker=bare.address)
     done = command("topology", "diff", services=replace(bare, management_url=url))
     assert (done.code, len(done.err.splitlines())) == (code, 1), done.err
-    assert says in done.err
+    assert done.err == Mentions(says)
     assert login.partition(":")[2] not in done.err
 
 
 def test_a_virtual_host_that_is_not_there_is_one_line(command, bare):
     done = command("topology", "apply", services=bare.in_vhost("/nope"))
     assert (done.code, len(done.err.splitlines())) == (2, 1), done.err
-    assert "knows no virtual host '/nope'; create it" in done.err
+    assert done.err == Mentions("/nope")

@@ -20,6 +20,7 @@ from fogactors.messaging import Event, EventBus, correlated, correlation_id
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
 from tests.support.backend import Backend, OpenBackend
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 from .support import Got, word
@@ -331,9 +332,9 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
     async with open_backend() as backend, bus_at(backend, max_body=500) as bus:
         s, got = word(), Got()
         for wrong in ("", "a..b", "a b", "a.*", "#"):
-            with pytest.raises(ConfigError, match="event's type"):
+            with raises(ConfigError, code="invalid_name"):
                 await bus.publish(wrong)
-        with pytest.raises(WireError, match="no JSON form"):
+        with raises(WireError, "JSON"):
             await bus.publish(f"{s}.one", object())
         with pytest.raises(MessageTooLarge):
             await bus.publish(f"{s}.one", "x" * 500)
@@ -342,11 +343,11 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
                 await bus.subscribe(pattern, got.hear, group="a")
         with pytest.raises(ConfigError, match="group"):
             await bus.subscribe(f"{s}.#", got.hear, group="a.b")
-        with pytest.raises(ConfigError, match="cannot handle events"):
+        with raises(ConfigError, "lambda"):
             await bus.subscribe(f"{s}.#", lambda: None, group="a")  # pyright: ignore[reportArgumentType]
         with pytest.raises(ConfigError, match="concurrency"):
             await bus.subscribe(f"{s}.#", got.hear, group="a", concurrency=0)
-        with pytest.raises(ConfigError, match="may wait 2000 s"):
+        with raises(ConfigError, 2000):
             await bus.subscribe(f"{s}.#", got.hear, group="a", timeout=200)
         await bus.subscribe(f"{s}.#", got.hear, group="a")
         with pytest.raises(SpecError, match="reads events"):
@@ -355,14 +356,14 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
 
 async def test_a_missing_exchange_is_named(open_backend: OpenBackend):
     async with open_backend() as backend:
-        with pytest.raises(TopologyMismatch, match=r"no exchange kitty\.nothing"):
+        with raises(TopologyMismatch, "kitty.nothing"):
             async with bus_at(backend, exchange="kitty.nothing"):
                 raise AssertionError
         for wrong in ({"source": ""}, {"dedup_window_s": -1}, {"store": "http://x"}):
             with pytest.raises(ConfigError):
                 async with EventBus(backend.url, **{"source": "shop", **wrong}):
                     raise AssertionError
-        with pytest.raises(ConfigError, match="not open"):
+        with raises(ConfigError, "async with"):
             await EventBus(backend.url, source="shop").publish("a.b")
 
 

@@ -22,6 +22,7 @@ from fogactors.wire import Binding, Policy, Queue, Topology, decode
 from fogactors.wire.topology import DLQ, EVENTS
 from tests.panics import PanicException
 from tests.support.backend import Backend, OpenBackend
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 from .support import Got, word
@@ -155,7 +156,7 @@ async def test_a_handler_that_takes_too_long_is_ended_and_counts_as_failed(open_
         await bus.publish(f"{s}.one")
         dead = await recorder.wait_for(EventDeadLettered, timeout=15)
         assert dead.reason == "time_limit"
-        assert "hangs ran longer than 0.1 s" in dead.error
+        assert dead.error == Mentions("hangs", 0.1)
         assert ended.is_set()
 
 
@@ -349,7 +350,7 @@ async def test_a_deleted_queue_is_declared_again(open_backend: OpenBackend):
         await other.session.bus.delete(subscription.queue)
         path = f"shop/{subscription.queue}/{subscription.queue}"
         await recorder.wait_for(ActorStarted, path=path, count=2, timeout=15)
-        assert "took the consumer" in str(recorder.of(ActorExited, path)[0].exit)
+        assert str(recorder.of(ActorExited, path)[0].exit) == Mentions("consumer")
         await other.publish(f"{s}.one")
         await got.wait(1)
 

@@ -18,6 +18,7 @@ from fogactors.calls import to_json
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually, fog
+from tests.support.errors import raises
 
 if TYPE_CHECKING:
     pass
@@ -166,23 +167,23 @@ async def test_every_kind_of_callable_gets_the_annotated_type(way: Any, envelope
 @pytest.mark.parametrize(
     ("hint", "why"),
     [
-        ("Own", "Own has no JSON form; use"),
-        ("list[Own]", "Own has no JSON form; use"),
-        ("Own | None", "Own has no JSON form; use"),
-        ("Holds", "Own has no JSON form; use"),
-        ("Names", "Own has no JSON form; use"),
-        ("OnlyForCheckers", "'OnlyForCheckers', which its module does not define .* outside of `if TYPE_CHECKING`"),
+        ("Own", ("Own", "JSON")),
+        ("list[Own]", ("Own", "JSON")),
+        ("Own | None", ("Own", "JSON")),
+        ("Holds", ("Own", "JSON")),
+        ("Names", ("Own", "JSON")),
+        ("OnlyForCheckers", ("OnlyForCheckers", "if TYPE_CHECKING")),
     ],
 )
 async def test_handlers_with_impossible_types_are_refused_at_registration(way: Any, envelope: str, hint: str, why: str):
-    with pytest.raises(ConfigError, match=why):
+    with raises(ConfigError, why):
         async with way(typed(lambda given: None, envelope.format(hint))):
             pass
 
 
 @pytest.mark.parametrize("way", [as_event, as_queue_handler], ids=["event", "queue handler"])
 async def test_a_handler_annotated_with_the_data_type_alone_is_refused(way: Any):
-    with pytest.raises(ConfigError, match=r"is given a \w+, not a Order; annotate it as \w+\[Order\]"):
+    with raises(ConfigError, "[Order]"):
         async with way(typed(lambda given: None, "Order")):
             pass
 
@@ -190,14 +191,14 @@ async def test_a_handler_annotated_with_the_data_type_alone_is_refused(way: Any)
 @ways
 async def test_nan_is_an_error_where_it_is_sent(way: Any, envelope: str):
     async with way(typed(lambda given: None, envelope.format("Any"))) as send:
-        with pytest.raises(FogError, match="NaN and infinity are not valid JSON") as caught:
+        with raises(FogError, "NaN", "JSON") as caught:
             await send({"mean": math.nan, "note": None})
         assert not isinstance(caught.value, RemoteError)
 
 
 async def test_an_answer_that_cannot_be_sent_is_an_error_that_says_the_call_ran():
     async with as_call(typed(lambda given: math.inf, "Any")) as send:
-        with pytest.raises(RemoteError, match="was carried out, but its answer cannot be sent: NaN") as caught:
+        with raises(RemoteError, "NaN") as caught:
             await send(1)
         assert caught.value.type == "BadAnswer"
 
@@ -232,14 +233,14 @@ async def test_a_handler_decorator_without_a_type_is_refused():
         pass
 
     wrong: Any = paid
-    with pytest.raises(ConfigError, match=r"as in `@queue.handler\('report'\)`"):
+    with raises(ConfigError, "@queue.handler('report')"):
         TaskQueue("memory://functions", "q").handler(wrong)
-    with pytest.raises(ConfigError, match="cannot be a service: use letters"):
+    with raises(ConfigError, code="invalid_name"):
         RPCServer("memory://functions", wrong)
     async with EventBus("memory://functions", source="test") as bus:
-        with pytest.raises(ConfigError, match="an event's type is words"):
+        with raises(ConfigError, code="invalid_name"):
             await bus.publish(wrong)
-        with pytest.raises(ConfigError, match="a pattern is words"):
+        with raises(ConfigError, code="invalid_name"):
             await bus.subscribe(wrong, paid)
     async with fog(registry=Registry()) as system:
         with pytest.raises(ConfigError, match="put @task above"):

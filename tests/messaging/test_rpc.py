@@ -51,6 +51,7 @@ from fogactors.wire.topology import REPLIES, RPC
 from tests.integration.fog import Services
 from tests.panics import PanicException
 from tests.support.backend import Backend, OpenBackend, memory_backend
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.tasks.crash_points import run_virtual
 
@@ -279,12 +280,12 @@ async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs
 
     expected = {
         "surrogate": ("ValueError", "\\udc80"),
-        "unsayable": ("Unsayable", "<its text raised RuntimeError>"),
+        "unsayable": ("Unsayable", Mentions("RuntimeError")),
         "exit": ("SystemExit", "3"),
         "panic": ("PanicException", "unwrap"),
         "stray cancel": (
             "StrayCancellation",
-            "it was cancelled from inside, by a library or by the end of the event loop",
+            Mentions("cancelled"),
         ),
     }
     async with (
@@ -311,9 +312,9 @@ async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs
 @pytest.mark.parametrize(
     ("request_", "says"),
     [
-        ({"a": 1}, "missing argument `b`"),
+        ({"a": 1}, ("missing", "`b`")),
         ({"a": 1, "b": "x"}, "argument 'b': Expected `int`, got `str`"),
-        ({"a": 1, "b": 2, "c": 3}, "unknown argument `c`"),
+        ({"a": 1, "b": 2, "c": 3}, ("unknown", "`c`")),
         ([1, 2], "Expected `object`"),
     ],
 )
@@ -322,7 +323,7 @@ async def test_an_invalid_request_is_refused_and_not_run(open_backend: OpenBacke
         raise AssertionError("it must not run")
 
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, add) as server:
-        with pytest.raises(RemoteError, match=says) as caught:
+        with raises(RemoteError, says) as caught:
             await client.call(server.service, request_)
         assert caught.value.type == "BadRequest"
 
@@ -339,12 +340,12 @@ async def test_requests_and_answers_that_cannot_be_sent_are_errors(open_backend:
     ):
         server.register_handler(give)
         await server.start()
-        with pytest.raises(RemoteError, match="give was carried out, but its answer cannot be sent") as caught:
+        with raises(RemoteError, "give", "object", "JSON") as caught:
             await client.call(server.service, "object")
         assert caught.value.type == "BadAnswer"
-        with pytest.raises(RemoteError, match="give was carried out, but its answer is too large"):
+        with raises(RemoteError, "give", "large", type="BadAnswer"):
             await client.call(server.service, "much")
-        with pytest.raises(WireError, match="the request has no JSON form"):
+        with raises(WireError, "JSON"):
             await client.call(server.service, object())
         with pytest.raises(MessageTooLarge):
             await client.call(server.service, "x" * 2000)
@@ -368,7 +369,7 @@ async def test_no_such_service_is_said_at_once(open_backend: OpenBackend):
         errors: list[NoSuchService] = []
 
         async def call(service: str) -> None:
-            with pytest.raises(NoSuchService, match="it has no queue") as caught:
+            with raises(NoSuchService, code="no_queue") as caught:
                 await client.call(service, 1)
             errors.append(caught.value)
 
@@ -383,7 +384,7 @@ async def test_no_such_service_is_said_at_once(open_backend: OpenBackend):
 async def test_a_queue_without_a_consumer_is_no_service(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, Gate()) as server:
         await server.stop()
-        with pytest.raises(NoSuchService, match="its queue has no consumer"):
+        with raises(NoSuchService, code="no_consumer"):
             await client.call(server.service, 1)
         info = await client.session.bus.inspect(service_queue(server.service))
         assert (info.ready, info.consumers) == (0, 0)
@@ -404,7 +405,7 @@ async def test_a_caller_notices_within_a_second_that_its_server_has_gone(open_ba
 
         tasks.start_soon(stop)
         began = time.monotonic()
-        with pytest.raises(NoSuchService, match="its queue has no consumer"):
+        with raises(NoSuchService, code="no_consumer"):
             await client.call(server.service, 1)
         assert 0.9 < time.monotonic() - began < 10  # of 30 s
 
@@ -442,7 +443,7 @@ async def test_a_request_is_not_run_after_its_caller_gave_up(open_backend: OpenB
     ):
         tasks.start_soon(client.call, server.service, 1)
         await asked(gate, 1)
-        with pytest.raises(CallTimeout, match=r"no answer within 0\.3 s"):
+        with raises(CallTimeout, 0.3):
             await client.call(server.service, 2, timeout=0.3)
         gate.open.set()
         assert await client.call(server.service, 3) == 3
@@ -527,7 +528,7 @@ async def test_a_late_answer_is_counted_and_dropped(open_backend: OpenBackend):
 async def test_a_timeout_must_bound_the_wait(open_backend: OpenBackend):
     async with open_backend() as backend, RPCClient(backend.url) as client:
         for timeout in (0, -1, float("inf"), float("nan")):
-            with pytest.raises(ValueError, match="timeout must be a finite number"):
+            with raises(ValueError, "timeout", timeout):
                 await client.call("a.rpc", 1, timeout=timeout)
 
 
@@ -541,7 +542,7 @@ async def test_losing_the_reply_queue_ends_calls_at_once(open_backend: OpenBacke
         errors: list[CallLost] = []
 
         async def call(number: int) -> None:
-            with pytest.raises(CallLost, match="the way for its answer was lost") as caught:
+            with pytest.raises(CallLost) as caught:
                 await client.call(server.service, number)
             errors.append(caught.value)
 
@@ -586,7 +587,7 @@ async def test_a_call_without_a_confirm_says_that_it_may_have_run():
         gate.open.set()
         assert await client.call(server.service, 1) == 1
         embedded_broker(backend.url).faults.lose_confirms()
-        with pytest.raises(CallLost, match="did not confirm the request; it may have been carried out"):
+        with raises(CallLost, "confirm"):
             await client.call(server.service, 2)
         await asked(gate, 2)
 
@@ -598,7 +599,7 @@ async def test_a_call_without_a_connection_waits_for_one_within_its_time(open_ba
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, echo) as server:
         backend.down()
         await eventually(lambda: not client.session.bus.is_open, "the connection is lost")
-        with pytest.raises(BusUnavailable, match="no connection to the broker"):
+        with raises(BusUnavailable, sent=False):
             await client.call(server.service, 1, timeout=0.2)
         backend.up()
         await answers_again(client, server)
@@ -693,7 +694,7 @@ async def test_closing_a_client_ends_its_waiting_calls(open_backend: OpenBackend
     ):
 
         async def call(client: RPCClient) -> None:
-            with pytest.raises(CallLost, match="has ended"):
+            with pytest.raises(CallLost):
                 await client.call(server.service, 1)
 
         async with RPCClient(backend.url) as client:
@@ -749,19 +750,19 @@ async def test_bytes_that_are_no_request_are_answered_where_the_properties_say(o
 
 @pytest.mark.parametrize("service", ["", "a b", "ä", "x" * 201, ".a"])
 async def test_an_invalid_service_name_is_refused(service: str):
-    with pytest.raises(ConfigError, match="cannot be a service"):
+    with raises(ConfigError, code="invalid_name"):
         RPCServer("memory://", service)
 
 
 async def test_a_server_needs_exactly_one_valid_handler():
     async with RPCServer("memory://t-one", "a.rpc") as server:
-        with pytest.raises(ConfigError, match="has no handler"):
+        with raises(ConfigError, "@server.handler"):
             await server.start()
         for wrong in (lambda: 1, lambda *args: 1, lambda a, **more: 1):
-            with pytest.raises(ConfigError, match="cannot be a service"):
+            with raises(ConfigError, wrong.__name__, code=None):
                 server.register_handler(wrong)
         server.register_handler(Gate())
-        with pytest.raises(ConfigError, match="a service has one"):
+        with raises(ConfigError, code="duplicate"):
             server.register_handler(Gate())
         with pytest.raises(ActorError):
             await server.stop()

@@ -28,6 +28,7 @@ from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
 from tests.support.backend import OpenBackend
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got
@@ -265,7 +266,7 @@ async def test_the_bodys_own_error_leaves_as_it_is(open_backend: OpenBackend):
 async def test_a_body_over_the_limit_is_refused_but_can_be_republished(open_backend: OpenBackend):
     async with open_backend() as backend, Session.open(backend.url, "shop", max_body=100) as session:
         queue = await bound(session)
-        with pytest.raises(MessageTooLarge, match="101 bytes"):
+        with raises(MessageTooLarge, 101):
             await session.publish(EVENTS, queue, Message(b"x" * 101))
         await session.bus.publish(EVENTS, queue, Message(b"x" * 200))
         assert (await session.bus.inspect(queue)).ready == 1
@@ -274,7 +275,7 @@ async def test_a_body_over_the_limit_is_refused_but_can_be_republished(open_back
 async def test_open_waits_for_an_unavailable_broker(open_backend: OpenBackend):
     async with open_backend() as backend:
         backend.down()
-        with pytest.raises(BusUnavailable, match=r"waited 0\.2 s"):
+        with raises(BusUnavailable, 0.2):
             async with Session.open(backend.url, "shop", timeout=0.2):
                 raise AssertionError("there is no broker")
         opened = anyio.Event()
@@ -294,14 +295,14 @@ async def test_a_start_without_a_broker_is_an_error_in_time(open_backend: OpenBa
         queue = await bound(session)
         backend.down()
         await eventually(lambda: not session.bus.is_open, "the connection is lost")
-        with pytest.raises(BusUnavailable, match="reader needs the broker"):
+        with raises(BusUnavailable, "reader"):
             await session.start(reader(session, queue, Got()), timeout=0.1)
         backend.up()
         await session.start(reader(session, queue, Got()))
 
 
 async def test_an_invalid_url_is_refused():
-    with pytest.raises(ConfigError, match="begins with"):
+    with raises(ConfigError, "amqp://"):
         async with Session.open("http://shop", "shop"):
             raise AssertionError
 
@@ -318,7 +319,7 @@ async def test_sessions_of_one_memory_url_share_a_broker_that_outlives_them():
         assert (await two.bus.inspect(queue)).ready == 1
         with pytest.raises(QueueMissing):
             await three.bus.inspect(queue)
-    with pytest.raises(BusUnavailable, match="does not run"):
+    with raises(BusUnavailable, "MemoryBroker()"):
         await MemoryBus(embedded_broker(url)).open()
 
 

@@ -38,6 +38,7 @@ from fogactors.wire import Exchange, Topology
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import declared_work, work_queue
 from tests.support.backend import Backend, OpenBackend
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got, word
@@ -99,7 +100,7 @@ async def test_a_handle_is_the_id_as_text_and_can_be_rebuilt_from_it(open_backen
         assert type(handle.id) is str
         async with queue_at(backend, queue.name) as elsewhere:
             assert await elsewhere.handle(told).result(timeout=DEADLINE_S, returns=int) == 7
-            with pytest.raises(WireError, match="not what was asked for"):
+            with raises(WireError, "str"):
                 await elsewhere.handle(told).result(timeout=1, returns=str)
         # Text goes into whatever an application sends.
         assert await (await queue.submit("echo", {"task": handle})).result(timeout=DEADLINE_S) == {"task": told}
@@ -176,7 +177,7 @@ async def test_data_and_results_are_typed_by_annotation(open_backend: OpenBacken
         assert await (await queue.submit("found", Found(at))).result(timeout=DEADLINE_S, returns=datetime) == at
         assert await (await queue.submit("typed", at)).result(timeout=DEADLINE_S) == at.isoformat()
         wrong = await queue.submit("paper", {"query": 7})
-        with pytest.raises(TaskFailed, match=r"does not fit.*Expected `str`, got `int`"):
+        with raises(TaskFailed, "Expected `str`, got `int`"):
             await wrong.result(timeout=DEADLINE_S)
 
 
@@ -315,7 +316,7 @@ async def levels_at(backend: Backend, name: str) -> AsyncIterator[TaskQueue]:
         version = queue.session.bus.version
     assert version >= (4, 0)
     if version < (4, 3):
-        with pytest.raises(ConfigError, match=rf"needs RabbitMQ 4\.3, and this is 4\.{version[1]}; use 'bands'"):
+        with raises(ConfigError, "RabbitMQ", 4.3, f"4.{version[1]}", "bands"):
             async with queue_at(backend, name, priority="levels"):
                 raise AssertionError
         pytest.skip("levels are refused, as they should be")
@@ -467,7 +468,7 @@ async def test_a_task_over_its_time_limit_has_failed(open_backend: OpenBackend):
         await queue.start()
         for options in ({}, {"time_limit": 0.05}):
             handle = await queue.submit("hangs", max_retries=0, **options)
-            with pytest.raises(TaskFailed, match=f"longer than its time limit of {options.get('time_limit', 0.1)} s"):
+            with raises(TaskFailed, options.get("time_limit", 0.1), type="TimeLimitExceeded"):
                 await handle.result(timeout=DEADLINE_S)
         assert hangs.is_set()
 
@@ -476,7 +477,7 @@ async def test_a_task_without_a_handler_is_a_dead_letter_that_says_so(open_backe
     async with open_backend() as backend, queue_at(backend, word(), unknown_for_s=0) as queue:
         queue.register_handler("known", _echo)
         await queue.start()
-        with pytest.raises(TaskFailed, match=rf"worker of {queue.name} has no handler of 'unknown' \(it has: known\)"):
+        with raises(TaskFailed, queue.name, "unknown", "known"):
             await (await queue.submit("unknown")).result(timeout=DEADLINE_S)
 
 
@@ -625,7 +626,7 @@ async def test_status_and_progress_of_a_task(open_backend: OpenBackend):
             task.progress(0.25, "page 1 of 4")
             said.add("told")
             await steps[2].wait()
-            with pytest.raises(ValueError, match="from 0 to 1"):
+            with raises(ValueError, "progress", 25):
                 task.progress(25)
             return "done"
 
@@ -666,7 +667,7 @@ async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_bac
 async def test_waiting_for_a_result_times_out(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word()) as queue:
         handle = await queue.submit("t")
-        with pytest.raises(ResultTimeout, match=f"no result of {handle} within 0.1 s"):
+        with raises(ResultTimeout, handle, 0.1):
             await handle.result(timeout=0.1)
 
 
@@ -693,7 +694,7 @@ async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open
         await gate.got.wait(1)
         assert (await handle.status()).state == "running"
         for what in (handle.result(1), handle.cancel(), queue.submit("t", idempotency_key="k")):
-            with pytest.raises(ConfigError, match=rf"{queue.name}: .* it has no store; give it one"):
+            with raises(ConfigError, queue.name, "store"):
                 await what
         gate.open.set()
 
@@ -701,12 +702,12 @@ async def test_without_a_store_tasks_are_done_and_what_needs_one_is_refused(open
 async def test_another_exchange_and_a_declared_queue(open_backend: OpenBackend):
     async with open_backend() as backend:
         name, exchange = word(), f"{word()}.tasks"
-        with pytest.raises(TopologyMismatch, match=r"exchange .* is missing"):
+        with raises(TopologyMismatch, exchange):
             async with queue_at(backend, name, exchange=exchange):
                 raise AssertionError
         async with queue_at(backend, word()) as any_queue:
             await any_queue.session.bus.declare(Topology(exchanges=(Exchange(exchange, "direct"),)))
-            with pytest.raises(TopologyMismatch, match=f"queue '?{name}.* is missing.*actors.toml"):
+            with raises(TopologyMismatch, name, "actors.toml"):
                 async with queue_at(backend, name, exchange=exchange, declared=True):
                     raise AssertionError
             topology = declared_work(name, exchange, max_length=5)
@@ -753,27 +754,27 @@ async def test_a_task_of_another_language_needs_only_the_required_fields(open_ba
 async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
     async with open_backend() as backend, queue_at(backend, word(), max_body=800) as queue:
         for priority in (-1, 11, 2.5):
-            with pytest.raises(ConfigError, match="a priority is a whole number from 0 to 10"):
+            with raises(ConfigError, "priority", repr(priority)):
                 await queue.submit("t", priority=priority)  # pyright: ignore[reportArgumentType]
         for options in ({"max_retries": -1}, {"delay": -1}, {"delay": math.nan}, {"time_limit": 0}, {"deadline": 0}):
             with pytest.raises(ConfigError, match=next(iter(options))):
                 await queue.submit("t", **options)  # pyright: ignore[reportArgumentType]
         for wrong in ("", "a b", "x" * 201):
-            with pytest.raises(ConfigError, match="type of a task"):
+            with raises(ConfigError, code="invalid_name"):
                 await queue.submit(wrong)
-            with pytest.raises(ConfigError, match="type of a task"):
+            with raises(ConfigError, code="invalid_name"):
                 queue.register_handler(wrong, _echo)
-        with pytest.raises(WireError, match="no JSON form"):
+        with raises(WireError, "JSON"):
             await queue.submit("t", object())
         with pytest.raises(MessageTooLarge):
             await queue.submit("t", "x" * 800)
         with pytest.raises(ConfigError, match="time_limit"):
             await queue.submit("t", time_limit=10_000)
-        with pytest.raises(ConfigError, match="no handler"):
+        with raises(ConfigError, "@queue.handler"):
             await queue.start()
-        with pytest.raises(ConfigError, match="cannot handle tasks"):
+        with raises(ConfigError, "lambda"):
             queue.register_handler("t", lambda: None)  # pyright: ignore[reportArgumentType]
-        with pytest.raises(ConfigError, match="at most 1740 s"):
+        with raises(ConfigError, 1740):
             queue.register_handler("t", _echo, time_limit=1800)
         queue.register_handler("t", _echo)
         with pytest.raises(ConfigError, match="already"):
@@ -790,15 +791,15 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
 
 async def test_an_invalid_queue_is_refused():
     for name in ("", "a b", ".a", "x" * 101, "tasks.high", "tasks.low"):
-        with pytest.raises(ConfigError, match="cannot be a task queue"):
+        with raises(ConfigError, code="invalid_name"):
             TaskQueue("memory://", name)
     for wrong in ({"priority": "strict"}, {"result_ttl_s": 0}, {"idempotency_ttl_s": math.inf}):
         with pytest.raises(ConfigError, match=next(iter(wrong))):
             TaskQueue("memory://", "t", **wrong)  # pyright: ignore[reportArgumentType]
-    with pytest.raises(ConfigError, match="URL of a store"):
+    with raises(ConfigError, "redis://"):
         async with TaskQueue("memory://", "t", store="http://x"):
             raise AssertionError
-    with pytest.raises(ConfigError, match="not open"):
+    with raises(ConfigError, "async with"):
         await TaskQueue("memory://", "t").submit("t")
-    with pytest.raises(ConfigError, match="not open"):
+    with raises(ConfigError, "async with"):
         await TaskQueue("memory://", "t").handle("x").status()

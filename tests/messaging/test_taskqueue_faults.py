@@ -29,6 +29,7 @@ from fogactors.wire import Queue
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
 from tests.support.backend import Backend, MemoryBackend, OpenBackend
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got, word
@@ -297,7 +298,7 @@ async def test_without_an_available_store_tasks_run_and_keys_are_refused():
         await queue.start()
         handle = await queue.submit("t", 2)
         await got.wait(1)
-        with pytest.raises(StoreUnavailable, match="cancel it again"):
+        with raises(StoreUnavailable, handle):
             await handle.cancel()
         pending = embedded_broker(url).depths()["results.pending"]
         await eventually(lambda: embedded_broker(url).depths()["results.pending"].ready == 1, f"it waits: {pending}")

@@ -18,6 +18,7 @@ from fogactors.tasks.events import TaskFinished, TaskStarted, WorkerCrashed
 from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.tiers import Amount
+from tests.support.errors import Mentions
 
 AT = datetime(2026, 1, 1, 12, tzinfo=UTC)
 FACTS = {"worker": "n/light", "task_id": "s-1", "name": "t", "queue_tier": "light", "priority": "high", "attempt": 1}
@@ -158,9 +159,9 @@ async def test_take_snapshot_bears_a_slow_executor_and_one_that_is_down():
         good, slow, gone = (await take_snapshot(program_of(system))).tiers
     assert (good.tier, good.load) == ("good", LOAD)
     assert slow.load is None
-    assert "did not answer" in slow.error
+    assert slow.error == Mentions("GetLoad")
     assert gone.load is None
-    assert "root/tier-executor-down/executor is not started" in gone.error
+    assert gone.error == Mentions("root/tier-executor-down/executor")
 
 
 class Terminal(io.StringIO):

@@ -15,6 +15,7 @@ from fogactors.messages import ClusterCondition, Histogram, NodeMetrics, Process
 from fogactors.observe.metrics import serve_metrics
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.totals import Totals
+from tests.support.errors import raises
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 PAGE = Path(__file__).parents[2] / "docs/metrics.md"
@@ -211,7 +212,7 @@ def test_a_sink_that_knows_nobody_serves_its_own_counts(scrape):
 def test_a_port_that_is_taken_is_one_line(reports):
     server = serve_metrics("127.0.0.1", 0, reports)
     try:
-        with pytest.raises(ConfigError, match=r"^\[metrics\] host = '127.0.0.1', port = \d+: cannot be listened on"):
+        with raises(ConfigError, "[metrics]", "127.0.0.1"):
             serve_metrics("127.0.0.1", server.address[1], reports)
     finally:
         server.close()

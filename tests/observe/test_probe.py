@@ -14,6 +14,7 @@ from fogactors.errors import ConfigError
 from fogactors.observe.probe import ProbeServer, probing
 from fogactors.roles.health import Health
 from fogactors.testing.kit import eventually
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -112,7 +113,7 @@ async def test_a_client_that_says_nothing_keeps_nobody_else_waiting():
 async def test_a_port_that_is_taken_is_one_line():
     with (
         Probed() as probed,
-        pytest.raises(ConfigError, match=r"^\[probe\] host = '127.0.0.1', port = \d+: cannot be"),
+        raises(ConfigError, "[probe]", "127.0.0.1"),
         probing(*probed.server.address),
     ):
         pass

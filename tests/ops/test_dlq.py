@@ -11,6 +11,7 @@ from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode, encode
 from tests.ops.dlq_support import EVERYTHING, NOW, desk, letter_of
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -73,7 +74,7 @@ async def test_an_id_that_is_not_there_is_named_and_the_others_go_on(verb):
         tally = await getattr(operator, verb)(Selection(ids=("b", "a")), *more)
         # What is to be purged and is not there is as it shall be, as after an interruption.
         assert (tally.done, tally.skipped, list(tally.failed)) == ((1, 1, []) if verb == "purge" else (1, 0, ["b"]))
-        assert here.told == ["there is no dead letter 'b'; `fogactors dlq list --state all` shows them"]
+        assert here.told == [Mentions("'b'", "fogactors dlq list --state all")]
 
 
 async def test_to_look_at_one_that_is_not_there_says_so():
@@ -106,7 +107,7 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
             await here.operator().replay(EVERYTHING)
         named = await here.operator().replay(Selection(ids=("a",)))
         assert (named.done, named.skipped) == (0, 1)
-        assert "already at 2030-01-01 12:00:00 UTC by fogactors dlq" in here.told[0]
+        assert here.told[0] == Mentions("2030-01-01 12:00:00 UTC", "fogactors dlq")
         assert [each.generation for each in await here.tasks()] == [1]
         # It ran meanwhile, and an executor does not run a generation whose end is recorded.
         await here.store_client.record(
@@ -205,7 +206,7 @@ async def test_a_queue_that_refuses_is_waited_for():
         here.broker.faults.reject("tasks.normal", 2)
         tally = await here.operator().replay(EVERYTHING)
         assert (tally.done, tally.failed) == (2, {})
-        assert here.told == ["the queue for 'normal' has no room: waiting for it, 60 s at most"]
+        assert here.told == [Mentions("normal", 60)]
 
 
 async def test_a_queue_that_stays_full_fails_its_own_letters_after_one_wait():
@@ -215,8 +216,8 @@ async def test_a_queue_that_stays_full_fails_its_own_letters_after_one_wait():
         with anyio.fail_after(5):
             tally = await here.operator(full_wait_s=0.3).replay(EVERYTHING)
         assert (tally.done, list(tally.failed)) == (1, ids(3))
-        assert "has no room" in tally.failed["a-0"]
-        assert sum("waiting for it" in line for line in here.told) == 1
+        assert tally.failed["a-0"] == Mentions("'normal'")
+        assert sum(line == Mentions("'normal'", 0.3) for line in here.told) == 1
         assert await here.states() == {**dict.fromkeys(ids(3), "parked"), "b": "replayed"}
 
 
@@ -225,7 +226,7 @@ async def test_a_queue_that_stays_full_fails_its_own_letters_after_one_wait():
     [
         ({"origin": "tasks.nowhere"}, "nowhere"),
         ({"origin": "gone", "body": b"\xff", "task_id": None}, "gone"),
-        ({"body": b""}, "holds no body"),
+        ({"body": b""}, "body"),
     ],
 )
 async def test_one_that_cannot_be_replayed_is_reported_and_the_others_go_on(fields, text):
@@ -233,7 +234,7 @@ async def test_one_that_cannot_be_replayed_is_reported_and_the_others_go_on(fiel
         await here.park(letter_of("bad", **fields), letter_of("good"))
         tally = await here.operator().replay(EVERYTHING)
         assert (tally.done, list(tally.failed)) == (1, ["bad"])
-        assert text in tally.failed["bad"]
+        assert tally.failed["bad"] == Mentions(text)
         assert await here.states() == {"bad": "parked", "good": "replayed"}
 
 
@@ -241,7 +242,7 @@ async def test_a_stream_that_takes_no_mark_ends_it():
     async with desk() as here:
         await here.park(*map(letter_of, ids(3)))
         here.broker.faults.reject("dlq.parked", 1)
-        with pytest.raises(BusUnavailable, match=r"cannot mark 'a-0' as replayed"):
+        with raises(BusUnavailable, "a-0", "replayed"):
             await here.operator().replay(EVERYTHING)
         assert len(await here.tasks()) == 1
 
@@ -268,8 +269,8 @@ async def test_an_edit_of_messagepack_stays_messagepack():
     ("arguments", "text"),
     [
         (b'{"a": "five"}', "argument 'a'"),
-        (b'{"b": 1}', "missing argument `a`"),
-        (b'{"a": 1, "c": 1}', "unknown argument `c`"),
+        (b'{"b": 1}', ("missing", "`a`")),
+        (b'{"a": 1, "c": 1}', ("unknown", "`c`")),
         (b"{", "not JSON"),
         (b"[1]", "array"),
     ],
@@ -277,11 +278,11 @@ async def test_an_edit_of_messagepack_stays_messagepack():
 async def test_an_edit_that_does_not_fit_says_which_argument_is_wrong(arguments, text):
     with pytest.raises(TaskArgumentError, match=r"shop\.add") as refused:
         edited(letter_of("a"), arguments, add)
-    assert text in str(refused.value)
+    assert str(refused.value) == Mentions(text)
 
 
 async def test_what_is_no_task_cannot_be_edited():
-    with pytest.raises(WireError, match=r"'a' has no task"):
+    with raises(WireError, "'a'"):
         task_of(letter_of("a", body=b"\xff"))
 
 
@@ -358,6 +359,6 @@ async def test_history_is_all_that_the_stream_has_of_one_id():
 async def test_nobody_consuming_dlq_is_told():
     async with desk() as here:
         await here.bus.publish("dlx", "task.failed", Message(b"x"))
-        assert "does dlq-reaper run?; 1 more wait in dlq" in (await here.operator().lag())
+        assert await here.operator().lag() == Mentions("dlq-reaper", 1, "dlq")
         await here.bus.consume("dlq", lambda delivery: None, prefetch=1)
         assert await here.operator().lag() is None

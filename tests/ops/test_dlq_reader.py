@@ -10,6 +10,7 @@ from fogactors.ops.dlq import StreamReader
 from fogactors.tasks.deadletter import entry_of
 from fogactors.wire.topology import DLQ_STREAM
 from tests.ops.dlq_support import desk, letter_of
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -64,7 +65,7 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
         bus, known = Counting(here.bus), entries(letters)
         async with StreamReader(bus) as reader:
             for entry in known[:6]:
-                with pytest.raises(DeadLetterMissing, match="no longer has its body"):
+                with raises(DeadLetterMissing, code="expired"):
                     await reader.letter(entry)
             for _ in range(2):
                 assert (await reader.letter(known[6])).id == "a-6"
@@ -76,13 +77,13 @@ async def test_another_message_in_its_place_is_not_taken_for_it(other):
     async with desk() as here:
         await here.bus.publish(DLQ_STREAM, "", Message(b"{}")) if other is None else await here.park(other)
         async with StreamReader(here.bus) as reader:
-            with pytest.raises(DeadLetterMissing, match="another message"):
+            with raises(DeadLetterMissing, code="replaced"):
                 await reader.letter(entry_of(letter_of("a"), 0))
 
 
 async def test_an_offset_that_never_comes_is_not_waited_for_without_end():
     async with desk() as here, StreamReader(here.bus, timeout=0.1) as reader:
-        with anyio.fail_after(5), pytest.raises(BusUnavailable, match="gave nothing at offset 7"):
+        with anyio.fail_after(5), raises(BusUnavailable, 7):
             await reader.letter(entry_of(letter_of("a"), 7))
 
 

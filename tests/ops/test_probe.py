@@ -14,6 +14,7 @@ from fogactors.errors import ConfigError
 from fogactors.observe.probe import ProbeServer
 from fogactors.ops.probe import lines, plain_address
 from fogactors.roles.health import Health
+from tests.support.errors import Mentions
 
 HOST, PORT = "FOGACTORS_PROBE__HOST", "FOGACTORS_PROBE__PORT"
 
@@ -82,25 +83,25 @@ async def test_it_prints_what_is_wrong_and_exits_1(tmp_path):
     finally:
         server.close()
     done = await run("probe", "livez")
-    assert (done.returncode, done.stdout) == (1, f"probe: no answer from 127.0.0.1:{port}: Connection refused\n")
+    assert (done.returncode, done.stdout) == (1, Mentions(f"127.0.0.1:{port}", "Connection refused"))
 
 
 @pytest.mark.parametrize(
     ("words", "env", "says"),
     [
-        (["livez"], {}, "fogactors: [probe] port is 0, so no process answers probes"),
+        (["livez"], {}, ("[probe] port", 0)),
         (
             ["health"],
             {PORT: "1"},
-            "fogactors: Invalid value for 'question': 'health' is not one of",
+            ("question", "health"),
         ),
-        (["livez"], {PORT: "many"}, f"fogactors: {PORT}: [probe] port: expected a whole number"),
+        (["livez"], {PORT: "many"}, (PORT, "[probe] port")),
     ],
 )
 def test_what_cannot_be_asked_is_one_line_and_exit_2(words, env, says, tmp_path):
     done = fogactors("probe", *words, folder=tmp_path, **env)
     assert (done.returncode, len(done.stderr.splitlines())) == (2, 1)
-    assert done.stderr.startswith(says)
+    assert done.stderr == Mentions(says)
 
 
 def test_the_short_way_pays_for_no_library(tmp_path):

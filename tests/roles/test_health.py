@@ -20,6 +20,7 @@ from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -104,4 +105,4 @@ async def test_a_probe_without_a_server_reports_no_answer():
     with probing("127.0.0.1", 0) as health:
         assert json.dumps(health.report("livez", 0.0).checks) == '{"loop": "ok"}'
     answer = ask("livez", "127.0.0.1", 1)
-    assert answer == {"ok": False, "facts": {"probe": "no answer from 127.0.0.1:1: Connection refused"}}
+    assert answer == {"ok": False, "facts": {"probe": Mentions("127.0.0.1:1", "Connection refused")}}

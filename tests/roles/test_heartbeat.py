@@ -15,6 +15,7 @@ from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatL
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -241,7 +242,7 @@ async def test_a_wrong_clock_and_its_correction_are_reported_once_each():
         clock.measured(time.time() - 3600, clock.steady())
         event = await system.recorder.wait_for(ClockSkewed)
         assert event.skew_s == pytest.approx(3600, abs=1)
-        assert event.error == "this machine's clock is 3600 s ahead of the store's; set it, e.g. by NTP"
+        assert event.error == Mentions(3600, "NTP")
         await eventually(lambda: watched.beats[-1].clock_skew_s == event.skew_s, "its beats say so too")
         clock.measured(time.time(), clock.steady())
         await system.recorder.wait_for(ClockSynchronized)

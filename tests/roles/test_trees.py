@@ -16,6 +16,7 @@ from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.testing import EventRecorder
+from tests.support.errors import raises
 from tests.tasks.harness import fog
 
 
@@ -78,7 +79,7 @@ async def test_an_executor_has_time_to_drain_and_a_mailbox_for_all_deliveries(co
 
 @pytest.mark.asyncio
 async def test_an_unknown_tier_is_refused(context):
-    with pytest.raises(NoTierFits, match="there are: light, medium, heavy"):
+    with raises(NoTierFits, "light", "medium", "heavy"):
         ROLES["tier-executor"].trees(context, ("huge",))
 
 

@@ -24,6 +24,7 @@ from fogactors.errors import (
 from fogactors.runtime.boot import exit_code, report, run
 from fogactors.runtime.connect import wait_for_servers
 from fogactors.wire import Topology
+from tests.support.errors import Mentions
 
 
 def caused(error: Exception, by: Exception) -> Exception:
@@ -57,7 +58,7 @@ def test_one_line_for_each_reason_and_a_bug_says_that_it_is_one(capsys):
     assert capsys.readouterr().err.splitlines() == [
         "fogactors: no such tier",
         "fogactors: ZeroDivisionError: oh",
-        "fogactors: this is a bug; --debug shows where",
+        Mentions("fogactors:", "--debug"),
     ]
 
 

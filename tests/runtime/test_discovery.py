@@ -18,6 +18,7 @@ from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.journal import NAME
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, publishing
+from tests.support.errors import Mentions, raises
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +65,7 @@ def client_url(directory: Path, name: str = "shop") -> str:
 
 def test_client_raises_while_its_instance_is_stopped(home: Path):
     stopped_instance(home / "shop", "shop")
-    with pytest.raises(BusUnavailable, match=f"not running .* start it in {home / 'shop'}, or run `fogactors forget"):
+    with raises(BusUnavailable, home / "shop", "fogactors forget"):
         client_url(home / "shop")
 
 
@@ -100,13 +101,13 @@ def test_client_finds_instance_regardless_of_environment(home: Path, monkeypatch
 def test_client_installed_elsewhere_finds_instance_by_name(home: Path, caplog: pytest.LogCaptureFixture):
     with instance(home / "shop", "shop") as url, chdir(home / "blog"):
         assert client_url(home / "blog") == url
-    assert f"started in another directory: {home / 'shop'}" in caplog.text
+    assert caplog.text == Mentions(home / "shop")
 
 
 def test_client_of_another_user_raises(home: Path, monkeypatch: pytest.MonkeyPatch):
     with instance(home / "shop", "shop"):
         monkeypatch.setattr(os, "geteuid", lambda: 54321)
-        with pytest.raises(ConfigError, match=r"another user's .* FOGACTORS_URL"):
+        with raises(ConfigError, "FOGACTORS_URL"):
             client_url(home / "shop")
 
 
@@ -139,7 +140,7 @@ def test_explicit_memory_url_skips_discovery(home: Path, monkeypatch: pytest.Mon
 @pytest.mark.asyncio
 async def test_in_memory_client_rejects_work_once_up_starts(home: Path):
     async with service_in(home / "shop") as shop:
-        with instance(home / "shop", "shop"), pytest.raises(ConfigError, match="restart this process"):
+        with instance(home / "shop", "shop"), raises(ConfigError, "shop", "fogactors up"):
             await shop.publish("order.paid")
 
 
@@ -207,9 +208,7 @@ def test_second_instance_does_not_take_running_services(home: Path):
 
 def test_changing_the_data_directory_warns_about_queued_tasks(home: Path):
     stopped_instance(home / "shop", "shop", data=home / "old")
-    assert discovery.register(home / "new/up.json", []) == [
-        f"service shop previously used {home / 'old'}; tasks queued there are not moved"
-    ]
+    assert discovery.register(home / "new/up.json", []) == [Mentions("shop", home / "old")]
 
 
 @pytest.mark.parametrize(("directory", "service"), [("shop", ""), ("blog", "shop")])
@@ -221,5 +220,5 @@ def test_forgotten_service_runs_in_memory(home: Path, directory: str, service: s
 
 
 def test_running_instance_cannot_be_forgotten(home: Path):
-    with instance(home / "shop", "shop"), pytest.raises(ConfigError, match="still running"):
+    with instance(home / "shop", "shop"), raises(ConfigError, code="in_use"):
         discovery.forget()

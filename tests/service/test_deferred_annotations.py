@@ -10,6 +10,7 @@ import pytest
 
 from fogactors import Context, Event, Service, chain, use
 from fogactors.errors import TaskDefinitionError
+from tests.support.errors import raises
 
 if TYPE_CHECKING:
     from sqlite3 import Connection
@@ -97,5 +98,5 @@ def test_undefined_name_is_reported_at_first_use():
     @Service("local").task
     def query(db: Connection) -> None: ...
 
-    with pytest.raises(TaskDefinitionError, match="'Connection', which its module does not define"):
+    with raises(TaskDefinitionError, "Connection"):
         query.call(None)

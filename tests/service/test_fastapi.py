@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from fogactors import Context, Service
 from fogactors.errors import ConfigError
 from fogactors.testing import eventually
+from tests.support.errors import raises
 
 shop = Service("shop")
 app = FastAPI(lifespan=shop.lifespan)
@@ -89,5 +90,5 @@ async def test_a_background_task_of_fastapi_submits_one_after_the_response():
 
 
 def test_an_application_without_the_lifespan_says_what_to_do():
-    with pytest.raises(ConfigError, match=r"service shop is not connected; use it inside of `async with`"):
+    with raises(ConfigError, "shop", "async with"):
         TestClient(app).post("/orders", json={"name": "order-7", "cents": 1250})  # without `with` nothing starts

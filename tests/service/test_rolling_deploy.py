@@ -15,6 +15,7 @@ from fogactors.messaging.log_events import EventDeadLettered, EventUnknown
 from fogactors.tasks.events import TaskDeadLettered, TaskStarted, TaskUnknown
 from fogactors.testing.kit import eventually, fog
 from fogactors.testing.recorder import EventRecorder
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -72,8 +73,8 @@ async def test_log_and_status_state_the_mismatch():
     async with shop.testing(unknown_for_s=HOUR, skip_delays=False) as system:
         handle = await mail.submit(1, "de")
         await eventually(lambda: system.ready("retry.1") == 1, "delayed")
-        assert "unknown argument `language`" in (await handle.status()).note
-        assert "unknown argument `language`" in str(*system.recorder.of(TaskUnknown))
+        assert (await handle.status()).note == Mentions("unknown", "`language`")
+        assert str(*system.recorder.of(TaskUnknown)) == Mentions("unknown", "`language`")
 
 
 async def test_waiting_task_expires_at_its_deadline():
@@ -88,9 +89,7 @@ async def test_dead_letter_states_the_mismatch():
     shop = Service("shop")
     mail, _ = deploy(shop, added), deploy(shop, original)
     async with shop.testing(unknown_for_s=HOUR) as system:
-        with pytest.raises(
-            TaskFailed, match="no worker accepted it for 60 min; task mail: unknown argument `language`"
-        ):
+        with raises(TaskFailed, 60, "mail", "`language`"):
             await (await mail.submit(1, "de")).result(30)
         assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["bad_arguments"]
 
@@ -159,7 +158,7 @@ async def test_task_waits_if_the_child_process_imports_newer_code(tmp_path, monk
     del sys.modules["redeployed"]
     (tmp_path / "redeployed.py").write_text(code.format("user_id"))
     async with module.shop.testing(unknown_for_s=6.0):
-        with pytest.raises(TaskFailed, match=r"no worker accepted it for 6 s.*unknown argument `user`"):
+        with raises(TaskFailed, 6, "`user`"):
             await (await module.mail.submit(1)).result(60)
 
 
@@ -167,7 +166,7 @@ async def test_task_queue_data_waits():
     async with fog() as system, TaskQueue(system.url, "mails", unknown_for_s=3) as queue:
         queue.handler("mail", data_type=int)(lambda task: task.data)
         await queue.start()
-        with pytest.raises(TaskFailed, match=r"no worker accepted it for 3 s.*Expected `int`, got `str`"):
+        with raises(TaskFailed, 3, "Expected `int`, got `str`"):
             await (await queue.submit("mail", "ann")).result(30)
 
 
@@ -236,7 +235,7 @@ async def test_unmatched_call_raises_the_mismatch():
     shop = Service("shop")
     async with shop.testing() as system, RPCServer(system.url, "shop.greet") as old:
         await start_old_greet(old)
-        with pytest.raises(RemoteError, match="unknown argument `language`"):
+        with raises(RemoteError, "unknown", "`language`"):
             await shop.rpc(greet).options(timeout=3).call(1, "de")
 
 

@@ -23,6 +23,7 @@ from fogactors.tasks.schedules.rules import RunLost, RunsMissed, RunSubmitted, S
 from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.testing import Fog, eventually
 from tests.support.crash import Mortal, crash_at
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -390,48 +391,48 @@ async def test_a_table_replaces_the_schedule_of_the_code(tmp_path):
 @pytest.mark.parametrize(
     ("text", "error"),
     [
-        ('task = "report"', r'actors.toml: \[schedules."shop/report"\]: give either cron or every_s'),
-        ('task = "report"\ncron = "0 0 31 4 *"', "never fires"),
-        ('task = "report"\nevery_s = 1\nargs = 1', "args: expected a table"),
-        ('task = "report"\nevery_s = 1\nargs = {region = 1}', "^schedule shop/report: .*region"),
-        ('task = "repot"\nevery_s = 1', "task must be one of .*report, not 'repot'"),
+        ('task = "report"', ("actors.toml", '[schedules."shop/report"]', "cron", "every_s")),
+        ('task = "report"\ncron = "0 0 31 4 *"', "never"),
+        ('task = "report"\nevery_s = 1\nargs = 1', ("args", "table")),
+        ('task = "report"\nevery_s = 1\nargs = {region = 1}', ("shop/report", "region")),
+        ('task = "repot"\nevery_s = 1', ("report", "repot")),
     ],
 )
 async def test_a_bad_table_is_refused(tmp_path, text, error):
-    with pytest.raises(ConfigError, match=error):
+    with raises(ConfigError, error):
         Shop().schedules.declared(tables(tmp_path, text))
 
 
 @pytest.mark.parametrize(
     ("cron", "options", "error"),
     [
-        ("0 0 30 2 *", {}, "never fires"),
-        ("0 0 */20 * MON#2", {}, "never fires"),
-        ("*/5 2 * 3 0L", {"tz": "Europe/Berlin"}, "never fires"),
+        ("0 0 30 2 *", {}, "never"),
+        ("0 0 */20 * MON#2", {}, "never"),
+        ("*/5 2 * 3 0L", {"tz": "Europe/Berlin"}, "never"),
         ("61 * * * *", {}, "bad minute"),
-        ("@daily", {}, "must have five fields"),
-        ("0 0 * * *", {"tz": "Europe/Berln"}, "no time zone 'Europe/Berln'; did you mean Europe/Berlin"),
-        ("0 0 * * *", {"tz": "../etc"}, "no time zone"),
-        ("0 0 * * *", {"tz": UTC}, "wrong type"),
-        ("0 0 * * *", {"minutes": 5}, "either a cron line"),
-        (300, {}, "either a cron line"),
-        ("", {"seconds": 1.5}, "whole seconds"),
-        ("", {"seconds": float("nan")}, "whole seconds"),
-        ("", {"days": 1, "tz": "Europe/Berlin"}, "an interval has no time zone"),
-        ("", {"days": 1, "overlap": "no"}, "overlap must be one of skip, queue, allow, replace"),
-        ("", {"days": 1, "missed_max": 0}, "missed_max must be"),
-        ("", {"days": 1, "retry": 3}, "no option retry"),
+        ("@daily", {}, "@daily"),
+        ("0 0 * * *", {"tz": "Europe/Berln"}, ("Europe/Berln", "Europe/Berlin")),
+        ("0 0 * * *", {"tz": "../etc"}, "../etc"),
+        ("0 0 * * *", {"tz": UTC}, "type"),
+        ("0 0 * * *", {"minutes": 5}, ("cron", "minutes=5")),
+        (300, {}, ("cron", "minutes=5")),
+        ("", {"seconds": 1.5}, ("interval", "seconds")),
+        ("", {"seconds": float("nan")}, ("interval", "seconds")),
+        ("", {"days": 1, "tz": "Europe/Berlin"}, ("interval", "zone")),
+        ("", {"days": 1, "overlap": "no"}, ("overlap", "skip", "allow", "replace")),
+        ("", {"days": 1, "missed_max": 0}, "missed_max"),
+        ("", {"days": 1, "retry": 3}, "retry"),
         ("", {"days": 1, "args": {"x": 1}}, "x"),
     ],
 )
 async def test_a_bad_schedule_is_refused_in_one_line(cron, options, error):
-    with pytest.raises(ScheduleError, match=rf"^schedule shop/report: .*{error}.*\Z"):
+    with raises(ScheduleError, "shop/report", error):
         Shop(cron, **options).schedules.declared()
 
 
 async def test_a_second_schedule_of_one_task_needs_a_name():
     shop = Shop()
-    with pytest.raises(ScheduleError, match="give this one a name"):
+    with raises(ScheduleError, code="duplicate"):
         shop.service.every(days=1)(shop.report)
     shop.service.every(days=1, name="daily")(shop.report)
     assert list(shop.schedules.declared()) == ["shop/report", "shop/daily"]
@@ -443,16 +444,16 @@ async def test_a_refused_change_at_run_time_leaves_the_schedules_as_they_are():
     async with shop.testing():
         before = await shop.schedules.list()
         for change, error in (
-            (add("report", call, days=1), "change it there"),
-            (shop.schedules.remove("report"), "change it there"),
-            (shop.schedules.pause("repot"), "there is no schedule"),
-            (add("a/b", call, days=1), "cannot be a schedule"),
-            (add("x", shop.report, days=1), "expected a call"),
-            (add("x", Shop().report.call(), days=1), "no task of service"),
-            (add("x", shop.report.options(delay_s=1).call(), days=1), "leave out"),
+            (add("report", call, days=1), ("shop/report", "settings")),
+            (shop.schedules.remove("report"), ("shop/report", "settings")),
+            (shop.schedules.pause("repot"), ("repot", "fogactors schedule list")),
+            (add("a/b", call, days=1), "'a/b'"),
+            (add("x", shop.report, days=1), "report.call()"),
+            (add("x", Shop().report.call(), days=1), ("report", "service")),
+            (add("x", shop.report.options(delay_s=1).call(), days=1), ("delay_s", "idempotency_key")),
             (add("x", shop.report.options(memory_mb=1.5).call(), days=1), "memory_mb"),
-            (add("x", shop.report.call("x" * 20_000), days=1), "pass a reference"),
+            (add("x", shop.report.call("x" * 20_000), days=1), "bytes"),
         ):
-            with pytest.raises(ScheduleError, match=error):
+            with raises(ScheduleError, error):
                 await change
         assert await shop.schedules.list() == before

@@ -17,6 +17,7 @@ from fogactors import Context, Service
 from fogactors.errors import ConfigError, TaskDefinitionError, TaskFailed
 from fogactors.tasks.task import task
 from fogactors.testing import eventually
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -108,7 +109,7 @@ async def test_a_task_in_a_worker_process_knows_its_id():
 async def test_a_task_in_a_worker_process_cannot_submit_others_and_says_so():
     async with shop:
         handle = await submits_inside.submit()
-        with pytest.raises(TaskFailed, match="a task in a worker process cannot submit tasks of service shop"):
+        with raises(TaskFailed, "shop", "process=True"):
             await handle.result(timeout=20)
 
 
@@ -179,7 +180,7 @@ async def test_an_application_is_connected_during_its_lifespan():
 
 
 async def test_outside_of_async_with_it_says_what_to_do():
-    with pytest.raises(ConfigError, match=r"service shop is not connected; use it inside of `async with`"):
+    with raises(ConfigError, "shop", "async with"):
         await charge.submit("order-7")
 
 
@@ -187,7 +188,7 @@ async def test_a_task_of_no_service_says_what_to_do():
     @task(name="lonely")
     async def lonely() -> None: ...
 
-    with pytest.raises(TaskDefinitionError, match=r"task lonely belongs to no service; define it with `@service.task`"):
+    with raises(TaskDefinitionError, "lonely", "@service.task"):
         await lonely.submit()
 
 
@@ -254,13 +255,13 @@ async def test_another_thread_is_told_when_the_event_loop_of_the_service_is_bloc
             for call in (lambda: shop.blocking.submit(shout, "fog"), partial(anyio.run, page)):
                 error = threads.submit(call).exception(10)  # blocks this event loop
                 assert isinstance(error, ConfigError), error
-                assert "runs in another event loop, which is blocked" in str(error)
+                assert str(error) == Mentions("event loop", "blocked")
             assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 
 
 async def test_a_service_does_not_take_the_task_of_another_one():
     async with Service("other") as other:
-        with pytest.raises(TaskDefinitionError, match=r"shout belongs to service shop; submit it there"):
+        with raises(TaskDefinitionError, "shout", "shop"):
             await other.submit(shout, "fog")
 
 
@@ -280,7 +281,7 @@ async def test_delayed_tasks_are_reported_at_exit_unless_cancelled(caplog: pytes
     async with shop:
         handles = [await shout.options(delay_s=600).submit("fog") for _ in range(3)]
         await handles[0].cancel()
-    assert caplog.messages[-1].endswith(f"is lost when this process exits: task {shout.name} (2)")
+    assert caplog.messages[-1] == Mentions(shout.name, 2)
 
 
 async def test_event_awaiting_retry_is_reported_at_exit(caplog: pytest.LogCaptureFixture):
@@ -294,13 +295,13 @@ async def test_event_awaiting_retry_is_reported_at_exit(caplog: pytest.LogCaptur
     async with audit:
         await audit.publish("order.paid")
         await failed.wait()
-    assert caplog.messages[-1].endswith("is lost when this process exits: event order.* (1)")
+    assert caplog.messages[-1] == Mentions("event", "order.*", 1)
 
 
 async def test_in_memory_service_logs_one_durability_warning(caplog: pytest.LogCaptureFixture):
     async with shop:
         await (await shout.submit("fog")).result(timeout=10)
-    assert caplog.messages == ["service shop runs in memory and is not durable; use `fogactors up` to keep its work"]
+    assert caplog.messages == [Mentions("shop", "fogactors up")]
 
 
 async def test_a_copy_of_a_handle_is_its_id():

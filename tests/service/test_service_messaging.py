@@ -21,6 +21,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks.resources import opened
 from fogactors.testing import eventually
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -104,14 +105,14 @@ async def test_what_a_called_function_raises_is_the_callers_error():
 
 async def test_wrong_arguments_of_a_call_are_refused_before_it_is_sent():
     async with shop:
-        with pytest.raises(WireError, match=r"call of shop\.estimate: argument 'grams': Expected `float`, got `str`"):
+        with raises(WireError, "shop.estimate", "grams", "Expected `float`, got `str`"):
             await estimate.call("many")  # pyright: ignore[reportArgumentType]
 
 
 async def test_an_unserved_call_raises_no_such_service():
     async with Service("elsewhere") as other:
         missing = other.rpc(get_version.fn)  # defined after the workers have started
-        with pytest.raises(NoSuchService, match=r"elsewhere\.get_version: nobody serves it"):
+        with raises(NoSuchService, "elsewhere.get_version"):
             await missing.call()
 
 
@@ -155,7 +156,7 @@ async def test_a_worker_waits_for_a_resource_that_fails_to_open(caplog: pytest.L
 
     async with opened([db], retry_open=True):
         assert db.value == 7
-    assert "cannot open resource db: ConnectionError: no database; this worker takes no task" in caplog.text
+    assert caplog.text == Mentions("db", "ConnectionError: no database")
 
 
 async def test_a_worker_that_waits_for_a_resource_can_be_stopped():
@@ -173,15 +174,15 @@ async def test_a_worker_that_waits_for_a_resource_can_be_stopped():
 
 
 async def test_definitions_that_cannot_work_are_refused():
-    with pytest.raises(ConfigError, match=r"shop has a handler of fabrication\.print\.# already; give"):
+    with raises(ConfigError, "fabrication.print.#", code="duplicate"):
         shop.on("fabrication.print.#")(audit)
-    with pytest.raises(ConfigError, match=r"there is a call shop\.estimate already"):
+    with raises(ConfigError, "shop.estimate", code="duplicate"):
         shop.rpc(estimate.fn)
-    with pytest.raises(ConfigError, match=r"use\(\) takes a resource, not <function audit"):
+    with raises(ConfigError, "use()", "audit"):
         use(audit)  # pyright: ignore[reportArgumentType]
-    with pytest.raises(ConfigError, match="resource audit: write a generator"):
+    with raises(ConfigError, "audit", "generator"):
         shop.resource(audit)  # pyright: ignore[reportArgumentType, reportCallIssue]
-    with pytest.raises(TaskDefinitionError, match="a worker process has no resources"):
+    with raises(TaskDefinitionError, "weigh", "process"):
         shop.task(process=True)(weigh)
 
 
@@ -193,6 +194,6 @@ async def test_many_calls_are_submitted_at_once_and_keep_their_order():
 
 async def test_what_was_submitted_of_many_calls_is_known_after_an_error():
     async with shop:
-        with pytest.raises(PartiallySubmitted, match=r"3 tasks were submitted, then: .*argument 'number'") as caught:
+        with raises(PartiallySubmitted, 3, "number") as caught:
             await shop.submit_many(double.call(number) for number in (1, 2, 3, "four", 5))  # pyright: ignore[reportArgumentType]
         assert [await handle.result(timeout=10) for handle in caught.value.handles] == [2, 4, 6]

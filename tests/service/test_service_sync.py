@@ -9,6 +9,7 @@ import pytest
 from fogactors import Service
 from fogactors.errors import BusUnavailable, ConfigError, TaskDefinitionError, TaskFailed
 from fogactors.service.loading import find_service
+from tests.support.errors import Mentions, raises
 
 shop = Service("shop")
 empty = Service("empty")
@@ -37,16 +38,14 @@ def test_programs_without_await_use_its_blocking_facade():
 def test_two_tasks_of_one_name_are_refused():
     def elsewhere() -> None: ...
 
-    with pytest.raises(TaskDefinitionError, match=r"shout has this name already; give .*elsewhere another one"):
+    with raises(TaskDefinitionError, "shout", "elsewhere"):
         shop.task(name=shout.name)(elsewhere)
 
 
 def test_a_type_that_no_json_can_be_is_refused_at_the_definition():
     def listen(connection: socket.socket) -> None: ...
 
-    with pytest.raises(
-        TaskDefinitionError, match="parameter 'connection': socket has no JSON form; use built-in types"
-    ):
+    with raises(TaskDefinitionError, "connection", "socket", "JSON"):
         shop.task(name="listen")(listen)
 
 
@@ -59,27 +58,27 @@ def test_without_a_broker_it_says_which_one_it_has_tried(monkeypatch: pytest.Mon
 
 def test_after_disconnect_it_says_what_to_do():
     shop.blocking.disconnect()
-    with pytest.raises(ConfigError, match=r"service shop is disconnected; call connect\(\) to use it again"):
+    with raises(ConfigError, "shop", "connect()"):
         shop.blocking.submit(shout, "fog")
 
 
 @pytest.mark.parametrize("name", ["", "Shop", "a b", "x" * 51, "shop.orders"])
 def test_an_invalid_name_is_refused(name):
-    with pytest.raises(ConfigError, match="cannot be a service: use lower-case letters"):
+    with raises(ConfigError, code="invalid_name"):
         Service(name)
 
 
 @pytest.mark.parametrize(
     ("place", "text"),
     [
-        ("shop", "name a service as MODULE:NAME, such as shop.jobs:shop"),
-        ("nowhere.jobs:shop", "cannot import 'nowhere.jobs': ModuleNotFoundError: No module named 'nowhere'"),
-        (f"{__name__}:sohp", f"{__name__}:sohp is no Service; there is {__name__}:shop"),
-        (f"{__name__}:other", f"{__name__}:other is no Service; there is {__name__}:shop"),
-        (f"{__name__}:empty", f"{__name__}:empty has no tasks; define one with @empty.task"),
+        ("shop", ("MODULE:NAME", "shop.jobs:shop")),
+        ("nowhere.jobs:shop", ("nowhere.jobs", "ModuleNotFoundError")),
+        (f"{__name__}:sohp", (f"{__name__}:sohp", "Service", f"{__name__}:shop")),
+        (f"{__name__}:other", (f"{__name__}:other", "Service", f"{__name__}:shop")),
+        (f"{__name__}:empty", (f"{__name__}:empty", "@empty.task")),
     ],
 )
 def test_a_worker_says_what_is_wrong_with_its_service(place, text):
     with pytest.raises(ConfigError) as error:
         find_service(place)
-    assert text in str(error.value)
+    assert str(error.value) == Mentions(text)

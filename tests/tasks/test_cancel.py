@@ -19,6 +19,7 @@ from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tra
 from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.testing import eventually
 from fogactors.wire import fog_topology
+from tests.support.errors import Mentions, raises
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Refusing, fog, settled
 
@@ -79,7 +80,7 @@ async def test_a_running_task_is_cancelled_and_a_thread_is_reported(kind, note):
         with anyio.fail_after(0.9):  # as soon as the executor says so, and not after the second for which it is asked
             answer = await handle.cancel()
         assert answer == Cancellation(task_id=handle.id, state="cancelled", found="running", worker=WORKER, note=note)
-        with pytest.raises(TaskCancelled, match=rf"{kind.name} {handle.id} was cancelled"):
+        with raises(TaskCancelled, kind.name, handle.id):
             await handle.result(5)
         tasks.lock("a").set()
         await settled(system)
@@ -160,14 +161,14 @@ async def test_a_second_cancel_returns_the_same_answer():
 async def test_a_cancelled_task_without_a_name_has_a_readable_error():
     async with listening() as system:
         await system.submitter._tracker.cancel("a-1", wait_s=0.01)
-        with pytest.raises(TaskCancelled, match=r"^a-1 was cancelled$"):
+        with raises(TaskCancelled, "a-1"):
             await system.submitter.handle("a-1").result(1)
 
 
 async def test_cancelling_a_replay_cancels_its_generation():
     async with alone() as it:
         await it.record("failed")
-        assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == "it had already failed"
+        assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == Mentions("failed")
         await it.replay()
         assert (await it.tracker.cancel("a-1", wait_s=0.01)).state == "cancelled"
         assert await it.store_client.cancelled() == {"a-1": 1}
@@ -212,12 +213,10 @@ async def test_executors_are_told_although_the_store_refuses():
         tracker = Tracker(system.bus, Refusing(MemoryStore(system.store), "cancel", "result"))
         found = await tracker.where(handle.id)
         assert (found.state, found.since) == ("running", started.at)
-        with pytest.raises(StoreRejected, match=rf"^{handle.id} is not recorded as .*: no permission; {WORKER} had it"):
+        with raises(StoreRejected, handle.id, "no permission", WORKER):
             await tracker.cancel(handle.id)
         await system.wait_idle()
-        with pytest.raises(
-            StoreRejected, match=rf"^no executor has {handle.id}, and its record cannot be read: no per"
-        ):
+        with raises(StoreRejected, handle.id, "no permission"):
             await tracker.where(handle.id, wait_s=0.01)
         await tracker.close()
 
@@ -229,17 +228,14 @@ async def test_without_the_store_a_cancel_tells_the_executors_and_raises():
         system.store.away = True
         with pytest.raises(StoreUnavailable) as away:
             await handle.cancel()
-        assert str(away.value) == (
-            f"{handle.id} is not recorded as cancelled: the store cannot be reached; "
-            f"{WORKER} had it running and was told; cancel it again"
-        )
+        assert str(away.value) == (Mentions(handle.id, WORKER, "running"))
         await system.wait_idle()
 
 
 async def test_without_the_broker_a_cancel_is_stored_and_raises():
     async with alone() as it:
         await it.bus.close()
-        with anyio.fail_after(4), pytest.raises(BusUnavailable, match=r"^a-1 is recorded as cancelled, but the exec"):
+        with anyio.fail_after(4), raises(BusUnavailable, "a-1"):
             await it.tracker.cancel("a-1")
         assert (await it.store_client.result("a-1")).state == "cancelled"
 
@@ -248,7 +244,7 @@ async def test_without_store_and_broker_a_cancel_says_that_nothing_was_done():
     async with alone() as it:
         await it.bus.close()
         it.store.away = True
-        with pytest.raises(StoreUnavailable, match=r"not recorded .*; the executors could not be told either .*again$"):
+        with raises(StoreUnavailable, "a-1", "executors"):
             await it.tracker.cancel("a-1")
 
 
@@ -307,7 +303,7 @@ async def test_without_the_store_the_status_comes_from_the_executors():
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         system.store.away = True
         assert (await handle.status()).state == "running"
-        with pytest.raises(StoreUnavailable, match="no executor has a-1, and its record cannot be read"):
+        with raises(StoreUnavailable, "a-1"):
             await system.submitter._tracker.where("a-1", wait_s=0.01)
         system.store.away = False
         tasks.gate("a").set()

@@ -12,6 +12,7 @@ from fogactors.tasks.commands import CommandClient
 from fogactors.testing import eventually
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.topology import CONTROL, REPLIES
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -128,7 +129,7 @@ async def test_a_connection_lost_during_a_command_raises():
                 broker.kill_connection("operator")
 
             tasks.start_soon(cut)
-            with anyio.fail_after(5), pytest.raises(BusUnavailable, match="lost while waiting for answers"):
+            with anyio.fail_after(5), raises(BusUnavailable, "ping"):
                 await client.ask("ping", wait_s=60)
 
 

@@ -13,6 +13,7 @@ from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, from_delivery, publish_dead_letter, result_of
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
+from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, tzinfo=UTC)
 TASK = TaskMessage(
@@ -144,7 +145,7 @@ async def test_a_too_large_letter_is_published_without_its_body():
     letter = DeadLetter(id="a", reason="failed", body=b"x" * 1000, first=NOW, last=NOW)
     await publish_dead_letter(bus, "dlx", letter, timeout=1)
     assert bus.sent[0].body == b""
-    assert bus.sent[0].error.message == "(its body of 1000 bytes was too large to be kept)"
+    assert bus.sent[0].error.message == Mentions(1000)
     assert len(letter.body) == 1000
 
 

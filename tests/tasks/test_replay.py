@@ -10,6 +10,7 @@ from fogactors.errors import FogError
 from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage
 from fogactors.tasks.deadletter import ERROR_LIMIT, DlqConfig, DlqPolicy, entry_of, replay_of
 from fogactors.wire import JSON, MSGPACK, decode, encode
+from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 TASK = TaskMessage(
@@ -102,14 +103,14 @@ def test_the_origin_in_the_task_is_used_if_the_letter_has_none():
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ({"origin": None}, "dead letter 'a-1' cannot be replayed: the queue that it came from is not known"),
-        ({"body": b""}, "dead letter 'a-1' cannot be replayed: it holds no body"),
+        ({"origin": None}, ("a-1", "queue")),
+        ({"body": b""}, ("a-1", "body")),
     ],
 )
 def test_a_replay_without_body_or_origin_is_refused(fields, why):
     with pytest.raises(FogError) as raised:
         replay_of(letter(**fields))
-    assert str(raised.value) == why
+    assert str(raised.value) == Mentions(why)
 
 
 # -- policies

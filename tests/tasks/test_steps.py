@@ -13,6 +13,7 @@ from fogactors import Context, Handle, Service, gather
 from fogactors.errors import TaskFailed
 from fogactors.tasks.events import TaskDeadLettered, TaskFinished
 from fogactors.testing import eventually
+from tests.support.errors import Mentions
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish
 
@@ -135,7 +136,7 @@ async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails():
     async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
         fog.store.away = True
         await pay.submit(1)
-        assert "step 'charge': the store was unavailable" in (await fog.recorder.wait_for(TaskDeadLettered)).error
+        assert (await fog.recorder.wait_for(TaskDeadLettered)).error == Mentions("charge", "store")
         fog.store.away = False
     assert not charged
 
@@ -171,20 +172,20 @@ async def twice(ctx, _):
 @pytest.mark.parametrize(
     ("body", "text"),
     [
-        (twice, "step 'a': this task has a step of that name already"),
-        (lambda ctx, _: ctx.step("", time.time), "a step's name must be text"),
-        (lambda ctx, _: ctx.step("a", charge(1)), "step 'a': pass the function and its arguments"),
+        (twice, ("'a'", "name")),
+        (lambda ctx, _: ctx.step("", time.time), ("name", "''")),
+        (lambda ctx, _: ctx.step("a", charge(1)), ("'a'", "ctx.step(")),
         (lambda ctx, _: ctx.blocking_step("a", time.time), "use `await ctx.step(...)`"),
-        (lambda ctx, _: ctx.step("a", lambda: ctx), "step 'a' ran, but its result cannot be stored"),
-        (lambda ctx, _: ctx.step("a", lambda: "x" * 70_000), "more than 65536"),
-        (lambda ctx, _: ctx.step("a", submit_all), "a Handle is stored as its ID"),
-        (lambda ctx, _: ctx.step("a", mistyped), "not what its annotation says"),
+        (lambda ctx, _: ctx.step("a", lambda: ctx), ("'a'", "Context")),
+        (lambda ctx, _: ctx.step("a", lambda: "x" * 70_000), 65536),
+        (lambda ctx, _: ctx.step("a", submit_all), "Handle"),
+        (lambda ctx, _: ctx.step("a", mistyped), "annotation"),
     ],
 )
 async def test_a_mistake_fails_the_task_in_one_line_without_a_retry(body, text):
     result = await outcome_of(body)
     assert result.error is not None
-    assert text in result.error.message
+    assert result.error.message == Mentions(text)
     assert (result.attempts, result.error.message.count("\n")) == (1, 0)
 
 

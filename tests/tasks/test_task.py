@@ -29,6 +29,7 @@ from fogactors.errors import (
 from fogactors.tasks import task as task_module
 from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.task import Needs, Registry, TaskDef
+from tests.support.errors import Mentions, raises
 
 T = TypeVar("T")
 task = functools.partial(task_module.task, registry=Registry())
@@ -146,7 +147,7 @@ def test_cpu_true_means_a_process_and_a_number_means_cores(
 )
 def test_an_invalid_setting_names_the_task_and_the_setting(wrong: dict[str, Any]) -> None:
     setting = "attempts" if "retry" in wrong else next(iter(wrong))
-    with pytest.raises(TaskDefinitionError, match=f"task resize: .*{setting}"):
+    with raises(TaskDefinitionError, "resize", setting):
         resize.options(**wrong)
 
 
@@ -157,7 +158,7 @@ def test_options_return_a_copy() -> None:
     assert (changed.time_limit, changed.retry.attempts, changed.not_before) == (None, 1, start)
     assert (changed.deadline_s, changed.name) == (60, "resize")
     assert (resize.priority, resize.time_limit, resize.not_before) == ("high", 30, None)
-    with pytest.raises(TaskDefinitionError, match="not_before and delay_s"):
+    with raises(TaskDefinitionError, "not_before", "delay_s"):
         changed.options(delay_s=1)
     assert changed.options(not_before=None, delay_s=1).delay_s == 1
     assert (changed.options(idempotency_key="order-7").idempotency_key, changed.idempotency_key) == ("order-7", None)
@@ -195,27 +196,27 @@ def two_ways(where: Path | str) -> None: ...
 @pytest.mark.parametrize(
     ("fn", "process", "why"),
     [
-        (coroutine, True, "async function cannot run in a worker process"),
-        (lambda: None, False, "no name of its own"),
-        (functools.partial(module_level), False, "no name of its own"),
+        (coroutine, True, ("async", "process")),
+        (lambda: None, False, "name"),
+        (functools.partial(module_level), False, "name"),
         (generator, False, "generator"),
         (async_generator, False, "generator"),
-        (variable, False, r"\*args"),
-        (named, False, r"\*\*kwargs"),
-        (foreign, False, "parameter 'where': socket has no JSON form"),
-        (foreign_inside, False, "parameter 'where': socket has no JSON form"),
-        (foreign_result, False, "the result: socket has no JSON form"),
+        (variable, False, "*args"),
+        (named, False, "**kwargs"),
+        (foreign, False, ("where", "socket", "JSON")),
+        (foreign_inside, False, ("where", "socket", "JSON")),
+        (foreign_result, False, ("result", "socket", "JSON")),
         (two_ways, False, "parameter 'where': Type unions"),
     ],
 )
 def test_a_function_that_cannot_be_a_task_is_refused(fn: Callable[..., Any], process: bool, why: str) -> None:
-    with pytest.raises(TaskDefinitionError, match=why):
+    with raises(TaskDefinitionError, why):
         define(fn, process=process)
 
 
 @pytest.mark.parametrize("name", ["two words", "x" * 201, "é" * 101])
 def test_a_name_that_does_not_fit_a_routing_key_is_refused(name: str) -> None:
-    with pytest.raises(TaskDefinitionError, match="200 bytes"):
+    with raises(TaskDefinitionError, 200):
         define(module_level, name=name)
 
 
@@ -268,14 +269,14 @@ def test_positional_only_parameters(args: tuple[int, ...], kwargs: dict[str, int
 
 def test_annotations_may_name_later_definitions() -> None:
     assert call(total, Later(4)) == 4
-    with pytest.raises(TaskArgumentError, match=r"argument 'later' at n: Expected `int`, got `str`"):
+    with raises(TaskArgumentError, "later", "n", "Expected `int`, got `str`"):
         total.decode_args(b'{"later": {"n": "x"}}')
 
 
 def test_an_undefined_annotation_is_reported_at_the_first_use() -> None:
     def broken(x: Nowhere) -> None: ...  # noqa: F821
 
-    with pytest.raises(TaskDefinitionError, match="'Nowhere', which its module does not define"):
+    with raises(TaskDefinitionError, "Nowhere"):
         define(broken).encode_args(1)
 
 
@@ -317,11 +318,11 @@ def test_arguments_without_annotations_are_not_checked() -> None:
         ((), {}, "'a'"),
         ((1,), {"z": 1}, "'z'"),
         ((1, 2, 3), {}, "Extra positional"),
-        ((object(),), {}, "object has no JSON form"),
+        ((object(),), {}, ("object", "JSON")),
     ],
 )
 def test_invalid_arguments_are_refused_at_submit(args: Any, kwargs: Any, why: str) -> None:
-    with pytest.raises(TaskArgumentError, match=why) as caught:
+    with raises(TaskArgumentError, why) as caught:
         add.encode_args(*args, **kwargs)
     assert str(caught.value).startswith(f"task {add.name}: ")
 
@@ -330,8 +331,8 @@ def test_invalid_arguments_are_refused_at_submit(args: Any, kwargs: Any, why: st
     ("raw", "why"),
     [
         (b'{"a": "one"}', "argument 'a': Expected `int`, got `str`"),
-        (b"{}", "missing argument `a`"),
-        (b'{"a": 1, "z": 2}', "unknown argument `z`"),
+        (b"{}", ("missing", "`a`")),
+        (b'{"a": 1, "z": 2}', ("unknown", "`z`")),
         (b"[1]", "Expected `object`, got `array`"),
         (b'{"a": ', "not JSON"),
         (b"\xff", "not JSON"),
@@ -339,14 +340,14 @@ def test_invalid_arguments_are_refused_at_submit(args: Any, kwargs: Any, why: st
     ],
 )
 def test_invalid_arguments_are_refused_at_the_executor(raw: bytes, why: str) -> None:
-    with pytest.raises(TaskArgumentError, match=why) as caught:
+    with raises(TaskArgumentError, why) as caught:
         add.decode_args(raw)
     assert str(caught.value).startswith(f"task {add.name}: ")
 
 
 @pytest.mark.parametrize("raw", [b'{"source": 5}', b'{"source": null}'])
 def test_a_path_must_be_text(raw: bytes) -> None:
-    with pytest.raises(TaskArgumentError, match="argument 'source': Expected"):
+    with raises(TaskArgumentError, "source", "Expected"):
         resize.decode_args(raw)
 
 
@@ -357,12 +358,12 @@ def test_recursive_arguments_are_refused() -> None:
     endless.append(endless)
     with pytest.raises(TaskArgumentError, match="holds itself"):
         define(take).encode_args(endless)
-    with pytest.raises(TaskArgumentError, match="nested too deeply"):
+    with raises(TaskArgumentError, "nested"):
         define(take).decode_args(b'{"value": ' + b"[" * 100_000)
 
 
 def test_a_result_of_another_type_is_refused() -> None:
-    with pytest.raises(TaskResultError, match="socket has no JSON form"):
+    with raises(TaskResultError, "socket", "JSON"):
         add.encode_result(socket.socket.__new__(socket.socket))
     with pytest.raises(WireError, match="Expected `int`, got `str`"):
         add.decode_result(b'"three"')
@@ -388,7 +389,7 @@ def test_a_second_function_with_the_same_name_is_refused() -> None:
     one = task_module.task(name="n", registry=registry)(module_level)
     again = task_module.task(name="n", registry=registry)(module_level)
     assert registry.get("n") is again is not one
-    with pytest.raises(TaskDefinitionError, match=r"module_level has this name already; give .*generator_free"):
+    with raises(TaskDefinitionError, "module_level", "generator_free"):
 
         @task_module.task(name="n", registry=registry)
         def generator_free() -> None: ...
@@ -398,14 +399,14 @@ def test_a_second_function_with_the_same_name_is_refused() -> None:
 
 @pytest.mark.parametrize(
     ("asked", "hint"),
-    [("app.shrnik", "did you mean app.shrink?"), ("shrink", "did you mean app.shrink?"), ("zzz", "'zzz'; name its")],
+    [("app.shrnik", "app.shrink"), ("shrink", "app.shrink"), ("zzz", "zzz")],
 )
 def test_an_unknown_task_suggests_similar_names(asked: str, hint: str) -> None:
     registry = Registry()
     task_module.task(name="app.shrink", registry=registry)(module_level)
     with pytest.raises(UnknownTask, match="--import") as caught:
         registry.get(asked)
-    assert hint in str(caught.value)
+    assert str(caught.value) == Mentions(hint)
 
 
 @pytest.mark.parametrize(
@@ -422,5 +423,5 @@ def test_a_broken_task_module_names_its_error(
 ) -> None:
     (tmp_path / "broken_module.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(ConfigError, match=rf"task module 'broken_module': {why}"):
+    with raises(ConfigError, "broken_module", why):
         Registry().import_modules(["broken_module"])

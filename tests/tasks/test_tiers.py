@@ -2,6 +2,7 @@ import pytest
 
 from fogactors.errors import ConfigError, NoTierFits
 from fogactors.tasks.tiers import Amount, Tier, Tiers
+from tests.support.errors import raises
 
 TIERS = Tiers((Tier("light", 0.5, 512, 4), Tier("medium", 0.75, 768, 2), Tier("heavy", 1.0, 1024, 2)))
 
@@ -22,7 +23,7 @@ def test_the_smallest_tier_that_fits_is_chosen(cpu, memory_mb, tier):
 
 
 def test_a_task_that_fits_no_tier_is_refused():
-    with pytest.raises(NoTierFits, match=r"2 cores and 0 MiB; the largest, heavy, has 1 cores and 1024 MiB"):
+    with raises(NoTierFits, 2, 0, "heavy", 1, 1024):
         TIERS.smallest_for(2, None)
 
 
@@ -47,7 +48,7 @@ def test_too_large_and_negative_needs_are_refused(cpu, memory_mb):
 
 
 def test_an_unknown_tier_names_the_known_ones():
-    with pytest.raises(NoTierFits, match="no tier 'huge'; there are: light, medium, heavy"):
+    with raises(NoTierFits, "huge", "light", "medium", "heavy"):
         TIERS.get("huge")
 
 

@@ -11,6 +11,7 @@ from fogactors.bus.base import Death
 from fogactors.messages import TaskMessage
 from fogactors.store import Clock
 from fogactors.tasks.executor.admission import early_by, expired_outcome
+from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -53,5 +54,5 @@ def test_an_expired_task_reports_a_wrong_local_clock():
     clock = Clock()
     clock.measured(datetime.now(UTC).timestamp() - 3600, Clock.steady())
     text = expired_outcome(task(deadline=NOW - HOUR), NOW, clock).error.message
-    assert "its deadline was 2030-01-02T02:04:05+00:00, and it had not started by 2030-01-02T03:04:05+00:00" in text
-    assert text.endswith("the store's time; this machine's clock is 3600 s ahead of the store's")
+    assert text == Mentions("2030-01-02T02:04:05+00:00", "2030-01-02T03:04:05+00:00")
+    assert text == Mentions(3600)

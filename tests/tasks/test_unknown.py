@@ -10,6 +10,7 @@ from fogactors.errors import TaskFailed
 from fogactors.tasks.events import TaskDeadLettered, TaskUnknown
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually, fog
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -36,7 +37,7 @@ async def test_an_unknown_task_is_a_dead_letter_after_an_hour():
         began = system.now()
         handles = [await system.submitter.submit_raw("mistyped", ARGS) for _ in range(3)]
         for handle in handles:
-            with pytest.raises(TaskFailed, match="no executor knew it for 60 min; no task is named 'mistyped'"):
+            with raises(TaskFailed, 60, "mistyped"):
                 await handle.result(30)
         assert 3600 <= (system.now() - began).total_seconds() < 3700
         assert {each.reason for each in system.recorder.of(TaskDeadLettered)} == {"unknown_task"}

@@ -13,6 +13,7 @@ import pytest_asyncio
 from fogactors import EventBus, RPCClient, RPCServer, TaskQueue, task
 from fogactors.errors import ConfigError
 from fogactors.testing import Fog, fog
+from tests.support.errors import raises
 
 
 @task
@@ -82,6 +83,6 @@ async def test_an_open_client_cannot_be_opened_again(make: Callable[[], Any]):
     client = make()
     for _ in range(2):  # once closed it can be opened anew
         async with client:
-            with pytest.raises(ConfigError, match="is open already"):
+            with raises(ConfigError, code="duplicate"):
                 await client.__aenter__()
             assert client.session.bus.is_open

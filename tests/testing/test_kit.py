@@ -15,6 +15,7 @@ from fogactors.tasks.retry import Retry, RetryPolicy
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import eventually, fog
 from fogactors.wire.topology import DLQ_STREAM, retry_exchange
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -170,7 +171,7 @@ async def test_an_unused_failure_fails_the_test():
             with pytest.raises(TaskFailed):
                 await (await system.submit(charge.options(retry=0), 7)).result(timeout=5)
 
-    with pytest.raises(AssertionError, match=r"no attempt met: 1 of .*charge$"):
+    with raises(AssertionError, "fail_next", 1, "charge"):
         await test()
 
 
@@ -189,7 +190,7 @@ async def test_fail_next_refuses_unknown_tasks_and_wrong_numbers():
         with pytest.raises(UnknownTask):
             system.fail_next(charge, ConnectionError("reset"))
     async with fog() as system:
-        with pytest.raises(ValueError, match="at least 1"):
+        with raises(ValueError, "times", 0):
             system.fail_next(charge, ConnectionError("reset"), times=0)
 
 
@@ -323,9 +324,9 @@ async def test_a_failed_wait_lists_the_dead_letters():
         system.fail_next(choosy, ValueError("no such account"))
         await system.submit(choosy)
         await system.dead_letters.wait_for(task=choosy)
-        with pytest.raises(AssertionError, match=r"dead letter\(reason='expired'\) x 1 within .*no such account"):
+        with raises(AssertionError, "reason='expired'", "no such account"):
             await system.dead_letters.wait_for(reason="expired", timeout=0.01)
-        with pytest.raises(AssertionError, match="x 2 within"):
+        with raises(AssertionError, 2, 0.01):
             await system.dead_letters.wait_for(count=2, timeout=0.01)
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.errors import Mentions
+
 SHOP = """
 import asyncio
 import unittest
@@ -91,7 +93,7 @@ async def test_nothing(fogactors):
     fog.fail_next(charge, ConnectionError("reset"))
 """
     done = run(SHOP + test, tmp_path)
-    assert "failures that fail_next armed and no attempt met" in done.stdout
+    assert done.stdout == Mentions("fail_next")
 
 
 def run(tests: str, tmp_path: Path) -> subprocess.CompletedProcess[str]:

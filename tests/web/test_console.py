@@ -30,6 +30,7 @@ from tests.integration.fog import Fog, Services, open_store
 from tests.integration.page import free_port
 from tests.integration.tls import make_authority, make_certificate
 from tests.store.beats import write_beat
+from tests.support.errors import Mentions
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of
 
@@ -179,12 +180,12 @@ async def test_an_edit_that_does_not_fit_is_refused_and_keeps_the_typed_text(up,
     await operator.sees(f"/letter?id={id_}", "edit-1")
     for args, version, error in (
         ("[1234]", "0.0", "Expected `object`"),
-        ('{"order": 1234}', "0.0", "argument 'order' must be str"),
-        ('{"odrer": "1234"}', "0.0", "has no argument 'odrer'"),
+        ('{"order": 1234}', "0.0", ("order", "str")),
+        ('{"odrer": "1234"}', "0.0", "odrer"),
         ('{"order": "1234"}', "0.7", "edited meanwhile"),
     ):
         page = text_of(await operator.post("/letter", data={"id": id_, "version": version, "args": args}))
-        assert error in page
+        assert page == Mentions(error)
         assert args in page
     await operator.sees(f"/letter?id={id_}", '"order": "edit-1"')
 
@@ -221,7 +222,7 @@ async def test_the_role_starts_without_its_servers_and_says_so(up):
     nowhere = Services(f"amqp://127.0.0.1:{free_port()}", "", f"redis://127.0.0.1:{free_port()}")
     async with Visitor(await start_console(up.fog, services=nowhere)) as visitor:
         await visitor.sign_in()
-        assert "refused the connection" in await visitor.sees("/", "the broker ([bus] url) cannot be reached")
+        assert await visitor.sees("/", "the broker ([bus] url) cannot be reached") == Mentions("[store] url")
         assert {(await visitor.get(f"{page}?id=a")).status_code for page in PAGES} == {200, 404, 503}
 
 

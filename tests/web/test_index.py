@@ -13,6 +13,7 @@ from fogactors.tasks.history import Record
 from fogactors.web.formats import indented
 from fogactors.web.hiding import Redactor
 from fogactors.web.index import Index, TaskFilter
+from tests.support.errors import raises
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()
 POSITION = int(NOW * 1e6)
@@ -138,7 +139,7 @@ def test_values_are_hidden_by_key_and_by_task(task, raw, shown):
 def test_an_edit_keeps_a_hidden_value_and_cannot_move_it_into_view():
     old = b'{"n":1,"user":{"password":"x"}}'
     assert HIDER.restored("t", b'{"n":2,"user":{"password":"(hidden)"}}', old) == old.replace(b"1", b"2")
-    with pytest.raises(ValueError, match="no hidden value at 'n'"):
+    with raises(ValueError, "'n'"):
         HIDER.restored("t", b'{"n":"(hidden)"}', old)
 
 

@@ -25,6 +25,7 @@ from tests.prometheus.test_alerts import PAGE, RULES, YAML
 from tests.services import RabbitMQ
 from tests.services.archive import unpacked_program
 from tests.store.walled import AclRedis
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.web import shop
 from tests.web.support import TOKEN, browsing, shopping, start_console, start_worker
@@ -147,7 +148,7 @@ async def see_the_queue_grow(page, submitter):
 
 async def ask_for_the_cause(page, fog):
     doctor = await fog.run("doctor")
-    assert "work.shop.heavy: 120 messages wait, and nobody takes them" in doctor.out
+    assert doctor.out == Mentions("work.shop.heavy", 120)
     assert "> fogactors worker MODULE:shop --tier heavy" in doctor.out
     status = json.loads((await fog.run("status", "--json")).out)
     await expect(page.locator(".problem")).to_have_text(["".join(each.values()) for each in status["problems"]])

@@ -22,6 +22,7 @@ from fogactors.wire.access import (
     topology_for_roles,
     user_definitions,
 )
+from tests.support.errors import raises
 
 TIERS = ("light", "medium", "heavy")
 TOPOLOGY = fog_topology()
@@ -151,7 +152,7 @@ def test_a_user_has_the_broker_permissions_of_all_its_roles():
 
 
 def test_an_unknown_role_is_refused():
-    with pytest.raises(SpecError, match="'worker-1': there is no role 'boss'; there are tier-executor, "):
+    with raises(SpecError, "worker-1", "boss", "tier-executor"):
         user("boss")
 
 

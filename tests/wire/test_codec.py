@@ -11,6 +11,7 @@ from msgspec import Raw
 from fogactors.errors import WireError
 from fogactors.messages import EventMessage, TaskMessage, TaskResult
 from fogactors.wire import JSON, MSGPACK, decode, encode
+from tests.support.errors import Mentions, raises
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 TASK = b'{"schema":"task/1","id":"a-1","name":"n","created":"2026-01-02T03:04:05Z"}'
@@ -29,23 +30,23 @@ def task(**more) -> TaskMessage:
         (b'{"id":"a"}', "missing required field `name`"),
         (TASK.replace(b'"n"', b"5"), "Expected `str`, got `int` - at `$.name`"),
         (TASK.replace(b"Z", b""), "timezone component - at `$.created`"),
-        (TASK.replace(b"task/1", b"event/1"), "the body is a 'event', expected schema 'task/1'"),
-        (b'{"schema":"event/1","event_id":"e"}', "the body is a 'event', expected schema 'task/1'"),
-        (TASK.replace(b"task/1", b"task/0"), "'task/0' names no version"),
-        (TASK.replace(b"task/1", b"task"), "'task' names no version"),
-        (TASK.replace(b"task/1", b"task/" + b"9" * 5000 + b"x"), "names no version"),
+        (TASK.replace(b"task/1", b"event/1"), ("event", "task/1")),
+        (b'{"schema":"event/1","event_id":"e"}', ("event", "task/1")),
+        (TASK.replace(b"task/1", b"task/0"), ("'task/0'", "$.schema")),
+        (TASK.replace(b"task/1", b"task"), ("'task'", "$.schema")),
+        (TASK.replace(b"task/1", b"task/" + b"9" * 5000 + b"x"), ("version", "$.schema")),
         (TASK.replace(b"a-1", b"\xff"), "utf-8"),
         # Since Python 3.14, the stack size determines whether this is a recursion error or a syntax error.
         (TASK.replace(b'"n"', b'"n","args":' + b"[" * 100_000), "Task: "),
-        (TASK.replace(b"2026-01-02T03:04:05Z", b"0001-01-01T00:00:00+23:59"), "a time that no year of UTC has"),
+        (TASK.replace(b"2026-01-02T03:04:05Z", b"0001-01-01T00:00:00+23:59"), "UTC"),
         (TASK.replace(b'"n"', b'"n","attempt":-1'), "Expected `int` >= 1 - at `$.attempt`"),
-        (TASK.replace(b'"n"', b'"n","priority":"' + b"x" * 20_000 + b'"'), "Invalid enum value 'xxx"),
+        (TASK.replace(b'"n"', b'"n","priority":"' + b"x" * 20_000 + b'"'), "Invalid enum value"),
     ],
 )
 def test_an_invalid_body_raises_a_short_wire_error(body, says):
     with pytest.raises(WireError) as caught:
         decode(body, TaskMessage)
-    assert says in str(caught.value)
+    assert str(caught.value) == Mentions(says)
     assert "\n" not in str(caught.value)
     assert len(str(caught.value)) < 500
 
@@ -58,7 +59,7 @@ def test_invalid_messagepack_raises_a_wire_error(body):
 
 def test_messagepack_without_a_json_form_names_the_field():
     body = msgspec.msgpack.encode({"id": "a", "name": "n", "created": AT, "args": msgspec.msgpack.Ext(5, b"x")})
-    with pytest.raises(WireError, match=r"at `\$\.args`"):
+    with raises(WireError, "$.args"):
         decode(body, TaskMessage, MSGPACK)
 
 
@@ -78,9 +79,9 @@ def test_content_types_that_mean_json(content_type):
 
 @pytest.mark.parametrize("content_type", ["text/plain", "application/x-python-serialize"])
 def test_unknown_content_types(content_type):
-    with pytest.raises(WireError, match="unknown content type"):
+    with raises(WireError, repr(content_type)):
         decode(TASK, TaskMessage, content_type)
-    with pytest.raises(WireError, match="unknown content type"):
+    with raises(WireError, repr(content_type)):
         encode(task(), content_type)
 
 
@@ -115,13 +116,13 @@ def test_times_are_written_in_utc():
 @pytest.mark.parametrize("content_type", [JSON, MSGPACK])
 def test_encoding_a_time_without_an_offset_fails(content_type):
     bad = EventMessage(event_id="e", event_type="a.b.c", timestamp=datetime(2026, 1, 2), source="s")
-    with pytest.raises(WireError, match=r"without an offset - at `\$\.timestamp`"):
+    with raises(WireError, "$.timestamp"):
         encode(bad, content_type)
 
 
 @pytest.mark.parametrize("args", [b"{", b"123456789012345678901234567890"])
 def test_encoding_json_without_a_messagepack_form_fails(args):
-    with pytest.raises(WireError, match="cannot be encoded as application/msgpack"):
+    with raises(WireError, "application/msgpack"):
         encode(task(args=Raw(args)), MSGPACK)
 
 

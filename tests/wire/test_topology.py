@@ -21,6 +21,7 @@ from fogactors.wire import (
 )
 from fogactors.wire.topology import RETRY_STEPS_S, QueueFamily, due_queue, is_delay_queue
 from fogactors.wire.work import declared_work, priority_of, work_delay_queue, work_queue, work_topology
+from tests.support.errors import raises
 
 EXCHANGES = {
     "tasks.direct": "direct",
@@ -169,7 +170,7 @@ def test_a_declared_task_queue_has_its_plain_name_and_its_own_policies():
 def test_priority_numbers_map_to_three_priorities():
     assert [priority_of(each) for each in range(11)] == ["low"] * 4 + ["normal"] * 3 + ["high"] * 4
     for wrong in (-1, 11, 2.5):
-        with pytest.raises(ConfigError, match="0 to 10"):
+        with raises(ConfigError, "priority", repr(wrong)):
             priority_of(wrong)
 
 
@@ -207,7 +208,7 @@ def test_tiers_must_be_named_once(tiers):
 
 def test_retry_exchange_refuses_unknown_steps():
     assert [retry_exchange(step) for step in RETRY_STEPS_S][:3] == ["retry.1", "retry.4", "retry.16"]
-    with pytest.raises(SpecError, match="2 s"):
+    with raises(SpecError, 2):
         retry_exchange(2)
 
 
@@ -246,10 +247,10 @@ FULL = Policy(overflow="reject-publish", dead_letter_exchange="dlx", dead_letter
 @pytest.mark.parametrize(
     ("extra", "says"),
     [
-        (Topology(exchanges=(Exchange("dlx", "direct"),)), "exchange 'dlx' is defined twice"),
-        (Topology(queues=(Queue("dlq", policy=FEED),)), "queue 'dlq' is defined twice"),
-        (Topology(bindings=(Binding("nowhere", "#", "dlq"),)), "unknown exchange 'nowhere'"),
-        (Topology(bindings=(Binding("dlx", "#", "nothing"),)), "unknown queue 'nothing'"),
+        (Topology(exchanges=(Exchange("dlx", "direct"),)), ("exchange", "'dlx'")),
+        (Topology(queues=(Queue("dlq", policy=FEED),)), ("queue", "'dlq'")),
+        (Topology(bindings=(Binding("nowhere", "#", "dlq"),)), "nowhere"),
+        (Topology(bindings=(Binding("dlx", "#", "nothing"),)), "nothing"),
         (Topology(queues=(Queue("q", policy=replace(FULL, overflow="drop-head")),)), "at-least-once needs"),
         (Topology(queues=(Queue("q", policy=replace(FULL, overflow=None)),)), "at-least-once needs"),
         (
@@ -257,13 +258,13 @@ FULL = Policy(overflow="reject-publish", dead_letter_exchange="dlx", dead_letter
             "at-least-once needs",
         ),
         (Topology(queues=(Queue("q", policy=Policy(delivery_limit=0)),)), "discards silently"),
-        (Topology(families=(QueueFamily("q.", Policy(delivery_limit=0)),)), r"q\.\*': a delivery limit"),
-        (Topology(families=(QueueFamily("events.", Policy()),)), "family 'events.' is defined twice"),
-        (Topology(queues=(Queue("q", policy=Policy(dead_letter_exchange="gone")),)), "'gone' is unknown"),
+        (Topology(families=(QueueFamily("q.", Policy(delivery_limit=0)),)), ("q.*", "limit")),
+        (Topology(families=(QueueFamily("events.", Policy()),)), ("family", "events.")),
+        (Topology(queues=(Queue("q", policy=Policy(dead_letter_exchange="gone")),)), "gone"),
     ],
 )
 def test_validate_refuses_topologies_that_lose_messages(extra, says):
-    with pytest.raises(SpecError, match=says) as caught:
+    with raises(SpecError, says) as caught:
         (fog_topology() + extra).validate()
     assert "\n" not in str(caught.value)
 

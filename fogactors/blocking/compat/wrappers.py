@@ -70,7 +70,7 @@ def _waits_for_server(call: F) -> F:
                 time.sleep(RETRY_S)
                 waited = time.monotonic() - started
                 if waited + RETRY_S >= min(timeout, SERVER_START_S):
-                    raise NoSuchService(*error.args) from None
+                    raise NoSuchService(*error.args, code=error.code) from None
 
     return cast("F", wrapper)
 

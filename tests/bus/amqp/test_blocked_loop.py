@@ -16,6 +16,7 @@ from fogactors.errors import BusUnavailable
 from tests.bus.amqp.support import far, quiet
 from tests.bus.support import Names, send, work
 from tests.services import RabbitMQ
+from tests.support.errors import raises
 
 pytestmark = [pytest.mark.system, pytest.mark.services]
 
@@ -60,7 +61,7 @@ def test_what_never_came_is_given_up_all_the_same(run, rabbit: RabbitMQ, n: Name
         async with far(rabbit, n) as it:
             await send(it.bus, n, b"before")
             it.proxy.half_open()
-            with pytest.raises(BusUnavailable, match=r"did not confirm within 0\.2 s"):
+            with raises(BusUnavailable, 0.2, sent=True):
                 await publish_and_block(it.bus, n)
 
     run(main())

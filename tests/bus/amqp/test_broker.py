@@ -13,6 +13,7 @@ from fogactors.errors import BusUnavailable
 from tests.bus.amqp.support import each_fails, failing, far, quiet
 from tests.bus.support import DEADLINE_S, Inbox, Names, send, work
 from tests.services import RabbitMQ
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
@@ -34,9 +35,7 @@ async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on
                 assert not it.bus.is_blocked  # nobody is told before the first publish
                 outcomes = await each_fails(it.bus, n, 3, timeout=1)
                 assert it.bus.is_blocked
-                assert all(
-                    "memory or disk alarm and took no messages within 1 s; it may" in text for text, _ in outcomes
-                )
+                assert all(text == Mentions("alarm", 1) for text, _ in outcomes)
                 outcomes = await each_fails(it.bus, n, 50, timeout=1)
                 assert all(1 <= took < 10 for _, took in outcomes)  # one after the other it would be 50 s
                 assert not any("it may still arrive" in text for text, _ in outcomes)  # they were not sent
@@ -90,7 +89,7 @@ async def test_a_consumer_that_holds_a_delivery_too_long_is_lost_and_consumes_ag
         held = await inbox.one()
         with anyio.fail_after(15):
             await eventually(lambda: len(reasons) == 1)
-            assert reasons == ["the broker cancelled the consumer"]
+            assert reasons == [Mentions("cancelled")]
             await held.ack()
             assert (it.bus.stats.settled, it.bus.stats.stale_settles) == (0, 1)
             await consumer.close()
@@ -167,8 +166,8 @@ async def test_what_was_confirmed_outlives_kill_9_of_an_older_broker(rabbit40: R
 async def test_an_older_broker_refuses_in_the_same_words(rabbit40: RabbitMQ, n: Names):
     from .test_amqp_refusals import everybody, refused
 
-    assert "wrong name or password" in await refused(rabbit40.amqp_url_for("nobody", "secret"))
-    assert "has no virtual host '/none'" in await refused(rabbit40.amqp_url.replace("%2Ffog", "%2Fnone"))
+    assert await refused(rabbit40.amqp_url_for("nobody", "secret")) == Mentions("nobody", "password")
+    assert await refused(rabbit40.amqp_url.replace("%2Ffog", "%2Fnone")) == Mentions("/none")
     async with far(rabbit40, n, max_body=20 << 20) as it:
         outcomes = await everybody(
             it.bus, n, {"missing": (n("none"), "k", Message(b"1")), "large": (n("x"), "k", Message(bytes(17 << 20)))}

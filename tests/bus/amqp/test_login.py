@@ -17,6 +17,7 @@ from tests.bus.amqp.support import quiet
 from tests.bus.support import Inbox, Names, work
 from tests.integration.tls import TlsRabbitMQ, make_authority, make_certificate
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.support.errors import raises
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
@@ -71,7 +72,7 @@ async def test_a_certificate_is_the_login_where_there_is_no_password(certified: 
         await bus.publish(n("x"), "k", Message(bytes(1_000_000)))
         assert len((await inbox.one()).body) == 1_000_000
         await bus.close()
-        with pytest.raises(AccessRefused, match="refuses user 'robot': wrong name or password"):
+        with raises(AccessRefused, "robot", "password"):
             await AmqpBus(url).open()
 
 
@@ -91,7 +92,7 @@ async def test_admin_rejects_an_untrusted_certificate(certified: Certified):
 
 async def test_a_certificate_that_cannot_be_read_is_told(certified: Certified):
     async with quiet():
-        with pytest.raises(AccessRefused, match="TLS files in the broker's URL cannot be used"):
+        with raises(AccessRefused, "TLS", "URL"):
             await AmqpBus(f"{certified.broker.amqp_url}&certfile=/none").open()
 
 
@@ -108,7 +109,7 @@ async def test_channels_are_used_again_and_their_number_is_bounded(certified: Ce
             while True:
                 consumers.append(await bus.consume(n("q"), inbox, prefetch=1))
 
-        with pytest.raises(BusUnavailable, match=f"all {CHANNELS} channels of the connection are in use"):
+        with raises(BusUnavailable, CHANNELS):
             await consume_for_ever()
         assert len(consumers) > CHANNELS // 2  # the broker may still be closing one or two from before
         await consumers[0].close()

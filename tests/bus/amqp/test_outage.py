@@ -21,6 +21,7 @@ from fogactors.errors import BusUnavailable, Unroutable
 from tests.bus.amqp.support import each_fails, failing, far, quiet, through, work
 from tests.bus.support import DEADLINE_S, Inbox, Names, send
 from tests.services import RabbitMQ
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
@@ -53,7 +54,7 @@ async def test_a_publish_to_a_host_that_says_nothing_raises_in_time(rabbit: Rabb
             nonlocal reopened
             while True:
                 error, _ = await failing(it.bus.open(timeout=0.3))
-                assert "did not speak AMQP within 0." in str(error)
+                assert str(error) == Mentions("AMQP")
                 reopened += 1
 
         async with anyio.create_task_group() as tasks:
@@ -75,7 +76,7 @@ async def test_a_publish_on_a_line_that_died_in_mid_life_raises_in_time_and_memo
         tracemalloc.start()
         outcomes = await each_fails(it.bus, n, 200, size=65_536, timeout=2)
         in_time(outcomes, 200, "within 2 s")
-        sent = [text for text, _ in outcomes if "did not confirm within 2 s; it may still arrive" in text]
+        sent = [text for text, _ in outcomes if text == Mentions("confirm", 2)]
         assert len(sent) == 200 if how == "half_open" else 0 < len(sent) < 200  # the others were not sent at all
         gc.collect()
         held, _ = tracemalloc.get_traced_memory()
@@ -136,7 +137,7 @@ async def test_everybody_is_told_at_once_and_once_when_the_connection_is_cut(rab
                     assert it.proxy.cut() == 2
                     reason = await it.bus.wait_lost()
                 assert [at - cut_at < 0.3 for _, at in told] == [True] * 42
-                assert all("the connection was lost: " in text for text, _ in told)
+                assert all(text == Mentions("lost") for text, _ in told)
                 ticked = ticks
                 await eventually(lambda: ticks > ticked + 3)
                 tasks.cancel_scope.cancel()
@@ -255,14 +256,14 @@ async def test_a_host_that_takes_the_connection_and_then_confirms_nothing_is_lef
             error, _ = await failing(bus.publish(n("x"), "k", Message(b"1"), timeout=FIRST_CONFIRM_S + 1))
             assert isinstance(error, BusUnavailable)
             if again:
-                assert "confirmed nothing within 5 s" in str(error)
+                assert str(error) == Mentions(5)
                 assert not bus.is_open
                 await bus.open()
                 assert (one if silent is two else two).connections == 2
                 silent.resume()
                 await eventually(lambda it=silent: it.connections == 0)
             else:  # the next is silent too
-                assert "did not take it within 6 s" in str(error)
+                assert str(error) == Mentions(6)
                 assert bus.is_open
                 silent.resume()
                 await send(bus, n, b"between")
@@ -282,7 +283,7 @@ async def test_a_host_that_answers_the_first_message_is_kept(rabbit: RabbitMQ, n
             await bus.publish(n("x"), "k" if answer == "a confirm" else "nobody", Message(b"1"))
         now.stall()
         error, _ = await failing(bus.publish(n("x"), "k", Message(b"2"), timeout=FIRST_CONFIRM_S + 1))
-        assert "did not confirm within 6 s" in str(error)
+        assert str(error) == Mentions("confirm", 6)
         assert bus.is_open
         now.resume()
         await bus.close()
@@ -399,7 +400,7 @@ async def test_publishes_that_wait_for_a_confirm_are_told_that_the_bus_was_close
             began = anyio.current_time()
             await it.bus.close()
         assert anyio.current_time() - began < 5  # of 9 s; a second of it for the goodbye that nobody answers
-        assert await it.bus.wait_lost() == "closed by this client"
+        assert await it.bus.wait_lost() == Mentions("client")
 
 
 async def test_a_close_that_is_cancelled_closes_all_the_same(rabbit: RabbitMQ, n: Names):

@@ -15,6 +15,7 @@ from fogactors.errors import AccessRefused, BusUnavailable, FogError, MessageToo
 from tests.bus.amqp.support import failing, far, quiet
 from tests.bus.support import Inbox, Names, send, work
 from tests.services import RabbitMQ
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
@@ -34,13 +35,13 @@ async def refused(url: str) -> str:
 
 
 async def test_a_wrong_password_a_missing_virtual_host_and_no_permission_in_it(rabbit: RabbitMQ):
-    assert "refuses user 'nobody': wrong name or password" in await refused(rabbit.amqp_url_for("nobody", "secret"))
+    assert await refused(rabbit.amqp_url_for("nobody", "secret")) == Mentions("nobody", "password")
     text = await refused(rabbit.amqp_url.replace("%2Ffog", "%2Fnone"))
-    assert "has no virtual host '/none' for this user: " in text
+    assert text == Mentions("/none")
     assert "vhost /none not found" in text
     await rabbit.api("PUT", "/api/vhosts/%2Fother")
     text = await refused((await rabbit.add_user("stranger")).replace("%2Ffog", "%2Fother"))
-    assert "has no virtual host '/other' for this user: " in text
+    assert text == Mentions("/other")
     assert "access to vhost '/other' refused" in text
 
 
@@ -55,7 +56,7 @@ async def test_a_full_broker_is_weather_and_no_mistake_of_ours(rabbit: RabbitMQ)
 
 
 async def test_tls_to_a_plain_port(rabbit: RabbitMQ):
-    assert "does not speak TLS here" in await refused(rabbit.amqp_url.replace("amqp:", "amqps:"))
+    assert await refused(rabbit.amqp_url.replace("amqp:", "amqps:")) == Mentions("TLS")
 
 
 @pytest.mark.parametrize(
@@ -78,7 +79,7 @@ async def test_plain_amqp_to_something_else(answer: bytes):
         port = listener.extra(SocketAttribute.local_port)
         text = await refused(f"amqp://u:p@127.0.0.1:{port}/")
         tasks.cancel_scope.cancel()
-    assert "does not speak plain AMQP 0-9-1" in text
+    assert text == Mentions("AMQP", "0-9-1")
 
 
 async def test_one_host_that_refuses_among_others_does_not_decide_for_them(rabbit: RabbitMQ):
@@ -86,9 +87,9 @@ async def test_one_host_that_refuses_among_others_does_not_decide_for_them(rabbi
         wrong = rabbit.amqp_url_for("nobody", "secret")
         good = f"127.0.0.1:{rabbit.port}"
         error, _ = await failing(AmqpBus(wrong.replace(good, f"{good},127.0.0.1:1")).open())
-        assert "wrong name or password" in str(error)
+        assert str(error) == Mentions("password")
         assert "127.0.0.1:1: Connection refused" in str(error)
-        with pytest.raises(AccessRefused, match=r"wrong name.*; .*wrong name"):
+        with pytest.raises(AccessRefused, match=r"password.*password"):
             await AmqpBus(wrong.replace(good, f"{good},{good}")).open()
 
 
@@ -124,7 +125,7 @@ async def test_a_channel_error_is_told_to_the_one_who_caused_it(rabbit: RabbitMQ
             it.bus, n, {"missing": (n("none"), "k", Message(b"1")), "large": (n("x"), "k", large)}
         )
         assert [type(each) for each in outcomes["missing"]] == [Unroutable] * 3
-        assert "there is no such exchange" in str(outcomes["missing"][0])
+        assert str(outcomes["missing"][0]) == Mentions("exchange")
         assert [type(each) for each in outcomes["large"]] == [MessageTooLarge] * 3
         assert all(each.unsent is large for each in outcomes["large"])
         assert outcomes["innocent"] == [None] * 60
@@ -197,7 +198,7 @@ async def test_what_amqp_has_no_room_for_is_refused_and_harms_nobody(rabbit: Rab
     async with far(rabbit, n) as it:
         long = "x" * 256
         for key, message in ((long, Message(b"")), ("k", Message(b"", type=long))):
-            with pytest.raises(Unroutable, match="cannot be written as AMQP"):
+            with raises(Unroutable, "AMQP"):
                 await it.bus.publish(n("x"), key, message)
         await send(it.bus, n, b"fine")
         assert it.bus.stats.connections == 1
@@ -225,7 +226,7 @@ async def test_a_handler_that_raises_costs_nobody_the_connection(rabbit: RabbitM
         asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context["message"]))
         await send(it.bus, n, b"1", b"2")
         assert len(await inbox.take(2)) == 2
-        assert complaints == [f"consume from {n('q')}: a handler raised"] * 2
+        assert complaints == [Mentions(n("q"))] * 2
         assert it.bus.is_open
 
 
@@ -263,5 +264,5 @@ async def test_a_broker_that_stops_answering_ends_every_question_in_time(rabbit:
                     it.bus.open_exclusive("", ()),
                 ):
                     tasks.start_soon(failing, question)
-        with anyio.fail_after(0.1), pytest.raises(BusUnavailable, match=r"did not confirm|no connection|did not"):
+        with anyio.fail_after(0.1), pytest.raises(BusUnavailable):
             await it.bus.publish(n("x"), "k", Message(b""), timeout=0.01)

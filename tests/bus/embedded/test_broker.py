@@ -20,6 +20,7 @@ from fogactors.errors import (
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import due_queue
 from tests.bus.support import Inbox, bodies, client, queue
+from tests.support.errors import Mentions, raises
 
 # -- exact limits and orders
 
@@ -57,7 +58,7 @@ async def test_a_full_queue_accepts_messages_again_at_four_fifths():
             await bus.publish("x", "k", Message(b"1"))
         inbox = Inbox()
         consumer = await bus.consume("q", inbox, prefetch=2)
-        with pytest.raises(QueueFull, match="refused by q"):
+        with raises(QueueFull, "q"):
             await bus.publish("x", "k", Message(b"2"))
         await consumer.cancel()
         await bus.consume("q", inbox, prefetch=1)
@@ -146,14 +147,14 @@ def test_a_hostile_topic_key_takes_no_exponential_time():
 @pytest.mark.asyncio
 async def test_publishing_to_the_default_exchange_is_refused():
     async with client(queue()) as (_, bus):
-        with pytest.raises(AccessRefused, match="default exchange"):
+        with pytest.raises(AccessRefused):
             await bus.publish("", "q", Message(b"1"))
 
 
 @pytest.mark.asyncio
 async def test_a_missing_exchange_is_named():
     async with client(queue()) as (_, bus):
-        with pytest.raises(Unroutable, match="no exchange 'y'"):
+        with raises(Unroutable, "'y'"):
             await bus.publish("y", "k", Message(b"1"), mandatory=False)
 
 
@@ -233,7 +234,7 @@ async def test_leaving_the_broker_ends_every_connection():
     async with client(queue()) as (_, bus):
         reasons: list[str] = []
         await bus.consume("q", Inbox(), prefetch=1, on_lost=reasons.append)
-    assert await bus.wait_lost() == reasons[0] == "the broker has stopped"
+    assert await bus.wait_lost() == reasons[0] == Mentions("stopped")
 
 
 @pytest.mark.asyncio

@@ -15,6 +15,7 @@ from fogactors.errors import (
 from fogactors.testing import Faults
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology, fog_topology
 from tests.bus.support import DEADLINE_S, Inbox, client, queue, virtually
+from tests.support.errors import raises
 
 # -- virtual time
 
@@ -162,7 +163,7 @@ async def test_refuse_counts_down(name):
 async def test_a_lost_confirm_raises_although_the_message_is_there():
     async with client(queue()) as (broker, bus):
         broker.faults.lose_confirms()
-        with pytest.raises(BusUnavailable, match="may have arrived"):
+        with raises(BusUnavailable, sent=True):
             await bus.publish("x", "k", Message(b"1"))
         assert (broker.depths()["q"].ready, bus.stats.published) == (1, 0)
         await bus.publish("x", "k", Message(b"2"))
@@ -174,7 +175,7 @@ def test_confirms_can_be_slow_and_too_slow():
             broker.faults.confirm_delay_s = 3.0
             await bus.publish("x", "k", Message(b"1"), timeout=10)
             assert trio.current_time() == pytest.approx(3, abs=0.1)
-            with pytest.raises(BusUnavailable, match="no confirm in time"):
+            with raises(BusUnavailable, sent=True):
                 await bus.publish("x", "k", Message(b"2"), timeout=1)
             assert trio.current_time() == pytest.approx(4, abs=0.1)
             assert broker.depths()["q"].ready == 2
@@ -190,7 +191,7 @@ async def test_a_connection_lost_before_the_confirm():
             async with anyio.create_task_group() as tasks:
 
                 async def publish() -> None:
-                    with pytest.raises(BusUnavailable, match="before the confirm"):
+                    with raises(BusUnavailable, sent=True):
                         await bus.publish("x", "k", Message(b"1"), timeout=60)
 
                 tasks.start_soon(publish)
@@ -220,7 +221,7 @@ def test_down_until_up():
             assert await bus.wait_lost() == "a storm"
             with pytest.raises(BusUnavailable, match="a storm"):
                 await bus.open()
-            with pytest.raises(BusUnavailable, match="a storm; waited 5 s"):
+            with raises(BusUnavailable, "a storm", 5, sent=False):
                 await bus.publish("x", "k", Message(b"2"), timeout=5)
             assert trio.current_time() == pytest.approx(5, abs=0.1)
             broker.faults.up()

@@ -15,6 +15,7 @@ from fogactors.bus.embedded.idle import IDLE_S
 from fogactors.testing.clock import SkewedClock
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from tests.bus.support import Inbox, bodies
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -213,5 +214,5 @@ async def test_the_broker_reads_streams_but_not_queues():
         for body in (b"1", b"2"):
             await it.bus.publish("log", "", Message(body))
         assert [each.body for each in it.broker.read("log")] == [b"1", b"2"]
-        with pytest.raises(ValueError, match="'q' is a queue, not a stream"):
+        with raises(ValueError, "'q'"):
             it.broker.read("q")

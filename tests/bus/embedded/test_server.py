@@ -26,6 +26,7 @@ from fogactors.bus.embedded.server import serve
 from fogactors.errors import QueueMissing
 from fogactors.journal import Journal
 from fogactors.wire import Binding, Exchange, Queue, Topology
+from tests.support.errors import raises
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -127,7 +128,7 @@ async def test_mistakes_are_refused_as_by_rabbitmq():
             channel.basic_publish("", "nobody", b"", mandatory=True)
 
     def missing(channel: Any) -> None:
-        with pytest.raises(ChannelClosedByBroker, match=r"404.*no queue 'nobody'"):
+        with raises(ChannelClosedByBroker, "nobody", reply_code=404):
             channel.queue_declare("nobody", passive=True)
 
     async with served() as port:
@@ -148,9 +149,9 @@ async def test_an_auto_delete_queue_and_its_exchange_end_with_the_last_consumer(
         channel.basic_cancel(first)
         channel.queue_declare(queue, passive=True)
         channel.basic_cancel(second)
-        with pytest.raises(ChannelClosedByBroker, match="404"):
+        with raises(ChannelClosedByBroker, reply_code=404):
             channel.queue_declare(queue, passive=True)
-        with pytest.raises(ChannelClosedByBroker, match="404"):
+        with raises(ChannelClosedByBroker, reply_code=404):
             channel.connection.channel().exchange_declare("news", passive=True)
 
     async with served() as port:
@@ -162,11 +163,11 @@ async def test_an_exclusive_consumer_allows_no_other():
         channel.queue_declare("jobs")
         alone = channel.basic_consume("jobs", print, exclusive=True)
         other = channel.connection.channel()
-        with pytest.raises(ChannelClosedByBroker, match=r"403.*exclusive use"):
+        with raises(ChannelClosedByBroker, "exclusive", reply_code=403):
             other.basic_consume("jobs", print)
         channel.basic_cancel(alone)
         channel.basic_consume("jobs", print)
-        with pytest.raises(ChannelClosedByBroker, match=r"403.*exclusive use"):
+        with raises(ChannelClosedByBroker, "exclusive", reply_code=403):
             channel.basic_consume("jobs", print, exclusive=True)
 
     async with served() as port:
@@ -207,7 +208,7 @@ async def test_exchanges_route_by_headers_and_to_each_other():
             channel.basic_publish("first", key, key, pika.BasicProperties(headers=headers))
         other = channel.connection.channel()
         other.confirm_delivery()
-        with pytest.raises(ChannelClosedByBroker, match=r"403.*internal exchange"):
+        with raises(ChannelClosedByBroker, "internal", reply_code=403):
             other.basic_publish("second", "", b"")
         return [channel.basic_get(queue, auto_ack=True)[2] for queue in ("any", "any", "any", "all", "all")]
 
@@ -246,7 +247,7 @@ async def test_names_may_have_any_letters_and_limits_must_be_numbers():
         return next(channel.consume("größe [1]"))[2]
 
     def limits(channel: Any) -> None:
-        with pytest.raises(ChannelClosedByBroker, match=r"406.*invalid arg 'x-max-length': '10'"):
+        with raises(ChannelClosedByBroker, "x-max-length", 10, reply_code=406):
             channel.queue_declare("jobs", arguments={"x-max-length": "10"})
 
     async with served() as port:
@@ -258,7 +259,7 @@ async def test_a_channel_that_both_sides_close_takes_no_other_with_it():
     def work(channel: Any) -> None:
         other = channel.connection.channel()
         other._impl._send_method(pika.spec.Basic.Ack(99))  # a mistake, and the close before its answer has come
-        with pytest.raises(ChannelClosedByBroker, match="unknown delivery tag"):
+        with raises(ChannelClosedByBroker, "delivery tag", reply_code=406):
             other.close()
         channel.connection.process_data_events(0.2)
         channel.queue_declare("jobs")

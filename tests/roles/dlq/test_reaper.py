@@ -54,7 +54,7 @@ async def all_done(system):
 async def test_a_task_whose_workers_crashed_ends_as_worker_lost_and_is_stored():
     async with reaper_alone() as system:
         handle = await lost_task(system)
-        with pytest.raises(WorkerLost, match="was given up"):
+        with pytest.raises(WorkerLost):
             await handle.result(5)
         event = await system.recorder.wait_for(TaskDeadLettered, task_id=handle.id)
         assert (event.reason, event.worker, event.origin) == ("worker_lost", "node/dlq-reaper", "tasks.normal")

@@ -25,6 +25,7 @@ from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import METRICS
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -289,6 +290,6 @@ async def test_a_port_that_is_taken_keeps_the_sink_from_starting():
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
-        with pytest.raises(StartFailed, match=r"\[metrics\] host = '127.0.0.1'.*cannot be listened on"):
+        with raises(StartFailed, "[metrics]", "127.0.0.1"):
             async with fog(("metrics-sink",), port=taken.getsockname()[1]):
                 pass

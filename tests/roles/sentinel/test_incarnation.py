@@ -15,6 +15,7 @@ from fogactors.roles.sentinel.state import (
 )
 from fogactors.testing.kit import eventually
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -86,7 +87,7 @@ async def test_a_volume_of_an_earlier_incarnation_is_refused_and_kept(tmp_path):
         await here.sentinel.store.join(incarnation_key(A), "5")
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterBlocked)
-            assert f"older than what {A} ran with last" in refused.reason
+            assert refused.reason == Mentions(A)
             assert here.sentinel.reason == refused.reason  # what a probe is told
             assert not any("rabbitmq-server" in call for call in here.calls)
             assert (here.data / "kept").exists()

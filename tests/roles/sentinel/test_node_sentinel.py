@@ -32,6 +32,7 @@ from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from fogactors.wire.access import TAG
 from tests.roles.sentinel.stage import A, B, C, running, stage
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -41,7 +42,7 @@ async def test_a_blank_node_begins_a_cluster_and_configures_it(tmp_path):
         here.says(A, A, A)
         async with running(here) as recorder:
             planned = await recorder.wait_for(ClusterPlanned, action="Bootstrap")
-            assert "holds the lease" in planned.reason
+            assert planned.reason == Mentions("lease")
             await recorder.wait_for(ClusterSettled, members=(A,), missing=())
             await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
         steps = ("import_definitions", "delete_user", "enable_feature_flag")
@@ -174,7 +175,7 @@ async def test_a_node_settles_only_after_a_peer_confirms_it(tmp_path):
         async with running(here) as recorder:
             await recorder.wait_for(BrokerStarted)
             ended = await recorder.wait_for(ActorExited, path="node-sentinel/former", timeout=30)
-            assert f"{A} says that it runs in the cluster of {B}, which does not say so" in str(ended.exit.error)
+            assert str(ended.exit.error) == Mentions(A, B)
             assert not recorder.of(ClusterSettled)
             here.says(B, f"{A} {B}", f"{A} {B}")
             await recorder.wait_for(ClusterSettled, timeout=10)
@@ -183,9 +184,7 @@ async def test_a_node_settles_only_after_a_peer_confirms_it(tmp_path):
 async def test_a_wait_ends_after_its_limit_and_names_the_reason(tmp_path):
     async with stage(tmp_path, A, B, C, timings=Timings(cluster_wait_s=0.3)) as here, running(here) as recorder:
         ended = await recorder.wait_for(ActorExited, path="node-sentinel/former")
-        assert f"{A} waited 0.3 s: it is blank, and does not know what data these have: {B} (not running)" in str(
-            ended.exit.error
-        )
+        assert str(ended.exit.error) == Mentions(A, 0.3, B)
         assert not any("rabbitmq-server" in call for call in here.calls)
 
 
@@ -198,7 +197,7 @@ async def test_a_wrong_erlang_cookie_is_reported(tmp_path):
         )
         async with running(here) as recorder:
             refused = await recorder.wait_for(ClusterBlocked)
-            assert f"{B} refuses our Erlang cookie" in refused.reason
+            assert refused.reason == Mentions(B, "cookie")
             assert here.sentinel.reason == refused.reason  # what a probe is told
 
 

@@ -14,6 +14,7 @@ from fogactors.roles.sentinel.state import (
 from fogactors.store import CLUSTER_STOPPING
 from fogactors.timings import Timings
 from tests.roles.sentinel.stage import A, B, running, stage
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -27,7 +28,7 @@ async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_pat
             await recorder.wait_for(SetupDone, count=2)
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns == [
-            ("turn", f"not within 2 s, {B} has it; it goes all the same"),
+            ("turn", Mentions(2, B)),
             ("quorum without us", "no time left for it"),
             ("drain", "done"),
             ("server stopped", "in order"),
@@ -65,7 +66,7 @@ async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
             await recorder.wait_for(SetupDone, count=2)
             here.store.away = True
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
-        assert "Redis could not be asked for 0.5 s, so it goes without" in turns[0][1]
+        assert turns[0][1] == Mentions("Redis", 0.5)
         assert turns[1:] == [("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]
 
 

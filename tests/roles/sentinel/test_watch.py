@@ -16,6 +16,7 @@ from fogactors.roles.sentinel.state import (
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from tests.roles.sentinel.stage import A, B, C, running, stage
+from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
 
@@ -77,7 +78,7 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
             recorder.clear()
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
-            assert "no answer within 0.5 s" in here.sentinel.reason  # what a probe is told
+            assert here.sentinel.reason == Mentions(0.5)  # what a probe is told
             assert sum("cluster_status" in call for call in here.calls) >= former.MAX_UNRESPONSIVE
             assert sum("list_vhosts" in call for call in here.calls) == 1
             assert here.sentinel.server.running

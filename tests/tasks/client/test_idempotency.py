@@ -15,6 +15,7 @@ from fogactors.testing import eventually
 from fogactors.testing.kit import TIERS
 from fogactors.timings import Timings
 from fogactors.wire import decode, fog_topology
+from tests.support.errors import raises
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, Refusing, fog, settled
 
@@ -250,5 +251,5 @@ async def test_a_resubmitted_task_keeps_its_id_and_is_checked_for_a_result():
 async def test_an_invalid_key_is_refused(key):
     async with Shops() as shops:
         shop = await shops.shop()
-        with pytest.raises(TaskDefinitionError, match=r"idempotency_key must be text of 1 to 200 characters, not "):
+        with raises(TaskDefinitionError, "idempotency_key", 1, 200):
             await shop.submit(tasks.note.options(idempotency_key=key), "a")

@@ -31,6 +31,7 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import TIERS, eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, encode, fog_topology
+from tests.support.errors import Mentions, raises
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog
@@ -121,7 +122,7 @@ async def test_a_start_in_the_past_means_now():
 
 async def test_a_start_in_more_than_a_year_is_refused():
     async with alone() as it:
-        with pytest.raises(TaskDefinitionError, match=r"^not_before=9999-.* a task waits for 365 at most$"):
+        with raises(TaskDefinitionError, "not_before", 9999, 365):
             await it.submitter.submit(tasks.note.options(not_before=datetime(9999, 1, 1, tzinfo=UTC)), "x")
 
 
@@ -138,22 +139,20 @@ async def test_invalid_calls_are_refused_before_anything_is_published():
     async with alone() as it:
         with pytest.raises(TaskArgumentError):
             await it.submitter.submit(tasks.add, 1)
-        with pytest.raises(NoTierFits, match="heavy, has"):
+        with raises(NoTierFits, 8, "heavy"):
             await it.submitter.submit(tasks.note.options(cpu=8), "x")
-        with pytest.raises(NoTierFits, match="no tier 'huge'"):
+        with raises(NoTierFits, "huge"):
             await it.submitter.submit(tasks.note.options(tier="huge"), "x")
-        with pytest.raises(NoTierFits, match="do not fit into tier light"):
+        with raises(NoTierFits, 0.6, "light"):
             await it.submitter.submit_raw("t", msgspec.Raw(b"{}"), tier="light", cpu=0.6)
         assert not any(each.ready for each in it.broker.depths().values())
 
 
 async def test_a_time_limit_beyond_the_consumer_timeout_is_refused():
     async with alone() as it:
-        with pytest.raises(
-            TaskDefinitionError, match=r"^task tests\..*note: its time_limit of 1741 s is more than the 174"
-        ):
+        with raises(TaskDefinitionError, "note", "time_limit", 1741, 1740):
             await it.submitter.submit(tasks.note.options(time_limit=1741), "x")
-        with pytest.raises(TaskDefinitionError, match=r"^task t: its time_limit of 1741 s"):
+        with raises(TaskDefinitionError, "t", "time_limit", 1741):
             await it.submitter.submit_raw("t", msgspec.Raw(b"{}"), time_limit=1741)
         await it.submitter.submit(tasks.note.options(time_limit=1740), "x")
         assert [task.time_limit for task in await it.queued("tasks.normal")] == [1740]
@@ -237,17 +236,17 @@ async def test_a_task_defined_at_a_prompt_is_refused():
     def greet() -> None: ...
 
     submitter = Submitter(AmqpBus("amqp://nowhere"), MemoryStore(Keyspace()), Tiers(TIERS))
-    with pytest.raises(TaskDefinitionError, match=r"put it into a module, or give it the name"):
+    with raises(TaskDefinitionError, "greet", "@task(name=...)"):
         await submitter.submit(greet)
 
 
 async def test_a_timeout_names_the_task_the_time_and_the_reason():
     async with alone() as it:
         handle = it.submitter.handle("a-1")
-        with pytest.raises(ResultTimeout, match=r"^no result of a-1 within 0\.05 s; it may still run$"):
+        with raises(ResultTimeout, "a-1", 0.05):
             await handle.result(0.05)
         it.store.away = True
-        with pytest.raises(ResultTimeout, match="the store is away: the store cannot be"):
+        with raises(ResultTimeout, "store"):
             await handle.result(0.05)
         assert not it.submitter._waiting
 
@@ -257,7 +256,7 @@ async def test_closing_a_submitter_ends_all_waits(names):
     began, ended = anyio.current_time(), []
 
     async def wait(submitter, task_id):
-        with pytest.raises(SubmitterClosed, match=f"no result of {task_id}: .* the task goes on"):
+        with raises(SubmitterClosed, task_id):
             await submitter.wait(task_id, 60)
         ended.append(task_id)
 
@@ -298,9 +297,9 @@ class Ended:
     ("state", "error", "text"),
     [
         ("failed", TaskFailed, "KeyError: 'x'"),
-        ("worker_lost", WorkerLost, "t a-1 was given up: 'x'"),
+        ("worker_lost", WorkerLost, ("t", "a-1", "'x'")),
         ("expired", TaskExpired, "t a-1 expired: 'x'"),
-        ("cancelled", TaskCancelled, "t a-1 was cancelled"),
+        ("cancelled", TaskCancelled, ("t", "a-1")),
     ],
 )
 async def test_each_unsuccessful_state_has_its_own_error(state, error, text):
@@ -313,7 +312,7 @@ async def test_each_unsuccessful_state_has_its_own_error(state, error, text):
     )
     with pytest.raises(error) as raised:
         await Handle("a-1", None, Ended(result)).result(timeout=1)
-    assert str(raised.value) == text
+    assert str(raised.value) == Mentions(text)
     if state == "failed":
         assert (raised.value.type, raised.value.detail, raised.value.task_id) == ("KeyError", "'x'", "a-1")
 

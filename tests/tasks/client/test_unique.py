@@ -9,6 +9,7 @@ from pydantic import BaseModel
 from fogactors import Service
 from fogactors.calls import fingerprint
 from fogactors.errors import TaskDefinitionError
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -63,5 +64,5 @@ async def test_one_submit_can_have_its_own_key_or_none():
 
 @pytest.mark.parametrize("option", [{"unique": True}, {"unique": "product"}, {"unique_s": 0}, {"unique_s": "1h"}])
 async def test_a_bad_option_is_refused_in_one_line(option):
-    with pytest.raises(TaskDefinitionError, match=r"^task \S+index: unique(_s)? must be .*, not .*$"):
+    with raises(TaskDefinitionError, "index", next(iter(option))):
         index.options(**option)

@@ -14,6 +14,7 @@ from fogactors.config.settings import Settings, load
 from fogactors.errors import ConfigError
 from fogactors.runtime.program import Program
 from fogactors.tasks.executor.budget import Claimant, MemoryBudget
+from tests.support.errors import raises
 
 TOTAL = 1536
 
@@ -266,7 +267,7 @@ def settings(tmp_path: Path, memory_mb: int) -> Settings:
 
 
 def test_a_budget_in_which_no_tier_fits_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"\[node\] memory_mb: 511 is less than the 512 of \[tiers\.light\]"):
+    with raises(ConfigError, "[node] memory_mb", 511, 512, "[tiers.light]"):
         settings(tmp_path, 511)
     with pytest.raises(ConfigError, match=r"\[node\] memory_mb: "):
         settings(tmp_path, -1)
@@ -295,6 +296,5 @@ async def test_every_served_tier_fits_into_the_budget(
     if refused is None:
         assert await start() == (task_memory_mb(memory_mb, memory_limit_mb()) or math.inf)
     else:
-        says = rf"\[node\] memory_mb = {memory_mb} is less than \[tiers\.{refused}\] memory_mb = .*--tier"
-        with pytest.raises(ConfigError, match=says):
+        with raises(ConfigError, "[node] memory_mb", memory_mb, f"[tiers.{refused}]", "--tier"):
             await start()

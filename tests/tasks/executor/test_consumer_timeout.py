@@ -6,6 +6,7 @@ from fogactors.tasks.events import TaskRejected, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
+from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
@@ -40,6 +41,6 @@ async def test_a_delivery_with_too_long_a_time_limit_is_refused():
         await publish(system, message(tasks.note, b'{"name": "a"}', time_limit=40.5))
         refused = await system.recorder.wait_for(TaskRejected)
         assert refused.reason == "rejected"
-        assert "time_limit of 40.5 s is more than the 40 s" in refused.error
+        assert refused.error == Mentions("time_limit", 40.5, 40)
         assert (await system.submitter.handle("foreign-1").outcome(5)).state == "failed"
         assert not tasks.runs["a"]

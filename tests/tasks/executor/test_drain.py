@@ -12,6 +12,7 @@ from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.requests import Cancel, GetLoad, GetStatus
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
+from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, nothing_in_hand, publish
 
@@ -45,8 +46,8 @@ async def test_a_drain_finishes_running_tasks_and_hands_back_the_rest():
         assert set(found) == {handle.id for handle in handles[2:]}
         requeued = {event.task_id: event.reason for event in system.recorder.of(TaskRequeued)}
         assert requeued == {
-            handles[2].id: "it did not finish within the drain",
-            handles[3].id: "it did not finish within the drain",
+            handles[2].id: Mentions("drain"),
+            handles[3].id: Mentions("drain"),
             handles[4].id: "draining",
         }
         assert [found[handle.id].hops for handle in handles[2:]] == [1, 1, 1, 0, 0, 0]

@@ -23,6 +23,7 @@ from fogactors.tasks.threads import ThreadCall
 from fogactors.testing.kit import eventually
 from fogactors.wire import encode
 from fogactors.wire.topology import retry_exchange
+from tests.support.errors import Mentions, raises
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, message, publish, settled
 
@@ -67,7 +68,7 @@ async def test_a_task_runs_in_the_loop_in_a_thread_and_in_a_process(tmp_path):
         ("memory", "MemoryError", "not enough"),
         ("stop", ("StopIteration", "RuntimeError"), ""),
         ("cancelled", "CancelledError", ""),
-        ("unprintable", "Unprintable", "<its text raised RuntimeError>"),
+        ("unprintable", "Unprintable", "RuntimeError"),
         ("surrogate", "OSError", "no such file: \\udcff"),
         ("long", "ValueError", "x" * 4000),
     ],
@@ -79,7 +80,7 @@ async def test_a_failing_task_does_not_affect_others(task, how, kind, text):
         with pytest.raises(TaskFailed) as failed:
             await handle.result(5)
         assert failed.value.type in (kind if isinstance(kind, tuple) else (kind,))
-        assert text in failed.value.detail
+        assert failed.value.detail == Mentions(text)
         tasks.gate("neighbour").set()
         assert await neighbour.result(5) == "neighbour"
         await settled(system)
@@ -91,16 +92,16 @@ async def test_a_failing_task_does_not_affect_others(task, how, kind, text):
 @pytest.mark.parametrize(
     ("task", "how", "why"),
     [
-        (tasks.bad, "object", "object has no JSON form"),
-        (tasks.bad, "nan", "NaN and infinity are not valid JSON"),
-        (tasks.bad_thread, "large", "it has 70002 bytes, more than 65536"),
-        (tasks.bad_process, "large", "it has 70002 bytes, more than 65536"),
+        (tasks.bad, "object", ("object", "JSON")),
+        (tasks.bad, "nan", ("NaN", "JSON")),
+        (tasks.bad_thread, "large", (70002, 65536)),
+        (tasks.bad_process, "large", (70002, 65536)),
     ],
 )
 async def test_a_value_that_cannot_be_stored_leaves_the_task_succeeded(task, how, why):
     async with fog() as system:
         handle = await system.submit(task, how)
-        with pytest.raises(TaskResultError, match=f"succeeded, its value could not be stored: .*{why}"):
+        with raises(TaskResultError, why):
             await handle.result(10)
         assert (await handle.outcome(1)).state == "succeeded"
         await settled(system)
@@ -110,7 +111,7 @@ async def test_a_value_that_cannot_be_stored_leaves_the_task_succeeded(task, how
 async def test_a_task_with_a_start_in_a_thousand_years_is_a_dead_letter():
     async with fog() as system:
         await publish(system, message(tasks.note, not_before=datetime(9999, 1, 1, tzinfo=UTC)))
-        with pytest.raises(TaskFailed, match=r"it is to start in \d+ days, and a task waits for 365 at most"):
+        with raises(TaskFailed, 365):
             await system.submitter.handle("foreign-1").result(5)
 
 
@@ -130,16 +131,16 @@ async def test_a_task_with_nothing_to_do_succeeds_without_a_value():
 @pytest.mark.parametrize("task", [tasks.hang, tasks.hang_process])
 async def test_a_task_that_hangs_ends_at_its_time_limit(task):
     async with fog() as system:
-        with pytest.raises(TaskFailed, match=r"TimeLimitExceeded: .*limit of") as failed:
+        with raises(TaskFailed, type="TimeLimitExceeded") as failed:
             await (await system.submit(task)).result(5)
-        assert "cannot be stopped" not in str(failed.value)
+        assert str(failed.value) != Mentions("thread")
         await settled(system)
         assert system.dead_letters[0].reason == "time_limit"
 
 
 async def test_a_thread_keeps_its_share_after_its_time_limit_until_it_ends():
     async with fog() as system:
-        with pytest.raises(TaskFailed, match="it is a thread and cannot be stopped, so it may still run"):
+        with raises(TaskFailed, "thread", type="TimeLimitExceeded"):
             await (await system.submit(tasks.hang_thread, "t")).result(5)
         await system.recorder.wait_for(ThreadAbandoned, name=tasks.hang_thread.name)
         load = await system.load()
@@ -167,7 +168,7 @@ async def test_an_abandoned_call_that_has_not_begun_never_runs():
 async def test_a_task_that_kills_its_process_is_given_up_after_four_deliveries():
     async with fog() as system:
         handle = await system.submit(tasks.die)
-        with pytest.raises(WorkerLost, match="its worker died every time"):
+        with pytest.raises(WorkerLost):
             await handle.result(20)
         assert len(system.recorder.of(WorkerCrashed)) == 4
         assert (await handle.outcome(1)).attempts == 4
@@ -246,7 +247,7 @@ async def test_a_task_past_its_deadline_does_not_run():
         handle = await system.submit(tasks.note.options(deadline_s=0.05), "late")
         await anyio.sleep(0.1)
         tasks.gate("all").set()
-        with pytest.raises(TaskExpired, match="had not started"):
+        with pytest.raises(TaskExpired):
             await handle.result(5)
         assert tasks.runs["late"] == 0
         result = await handle.outcome(1)

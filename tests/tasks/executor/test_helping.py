@@ -10,6 +10,7 @@ from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import TIERS, eventually
+from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, nothing_in_hand
 
@@ -78,7 +79,7 @@ async def test_a_helper_hands_back_tasks_that_it_cannot_start():
         lights = [await system.submit(tasks.note.options(priority=p), p) for p in ("high", "normal", "low")]
         assert (await system.load("heavy")).waiting == 3
         event = await system.recorder.wait_for(TaskRequeued, count=3)
-        assert event.reason == "the helper has no room"
+        assert event.reason == Mentions("helper")
         assert 0.15 < anyio.current_time() - began < 3  # help_grace_s is 0.2, a look every 0.05
         await nothing_in_hand_of_lights(system)
         assert helpers(system) == 0

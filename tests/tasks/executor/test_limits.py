@@ -27,6 +27,7 @@ from fogactors.tasks.executor import limiter
 from fogactors.tasks.requests import Pause
 from fogactors.tasks.retry import step_for
 from fogactors.wire.topology import RETRY_STEPS_S
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish, settled
@@ -75,7 +76,7 @@ class Shop:
 
 async def wait_limited(handle):
     async def is_limited():
-        return (await handle.status()).note == "its limit is reached"
+        return (await handle.status()).note == Mentions("limit")
 
     await eventually(is_limited, "a task that waits for its permit")
 
@@ -292,7 +293,7 @@ async def test_an_abandoned_thread_keeps_its_permit_until_it_ends(cause):
 async def test_a_missing_field_is_refused_at_the_submit_and_by_the_worker():
     shop = Shop(at_once=1, per="order.customer")
     async with shop.testing() as fog:
-        with pytest.raises(TaskArgumentError, match=r"per='order\.customer': the argument has no field 'customer'"):
+        with raises(TaskArgumentError, "order.customer", "'customer'"):
             await shop.work.submit(1)
         await publish(fog, message(shop.work, b'{"number": 1}'))
         assert (await shop.service.handle("foreign-1").outcome(10)).state == "failed"
@@ -302,12 +303,12 @@ async def test_a_missing_field_is_refused_at_the_submit_and_by_the_worker():
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        *(({"at_once": each}, "at_once must be a whole number of at least 1") for each in (0, 1.5, True, "3")),
-        *(({"rate": each}, "rate must be .* as in '10/s'") for each in (10, "", "0/s", "1/0s", "-1/s", "10/week")),
-        ({"per": "order"}, "per needs a limit"),
-        *(({"at_once": 1, "per": each}, r"per must name a parameter \(number, order\)") for each in ("x", "order.", 1)),
+        *(({"at_once": each}, ("at_once", 1)) for each in (0, 1.5, True, "3")),
+        *(({"rate": each}, ("rate", "10/s")) for each in (10, "", "0/s", "1/0s", "-1/s", "10/week")),
+        ({"per": "order"}, ("per", "at_once", "rate")),
+        *(({"at_once": 1, "per": each}, ("per", "number", "order")) for each in ("x", "order.", 1)),
     ],
 )
 async def test_a_bad_option_is_refused_in_one_line(options, text):
-    with pytest.raises(TaskDefinitionError, match=rf"^task \S+work: {text}.*$"):
+    with raises(TaskDefinitionError, "work", text):
         Shop(**options)

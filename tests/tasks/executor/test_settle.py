@@ -20,6 +20,7 @@ from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import RESULTS
+from tests.support.errors import Mentions
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish, settled
@@ -223,7 +224,7 @@ async def test_a_too_large_dead_letter_is_published_without_its_body():
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         letter = system.dead_letters[0]
         assert letter.body == b""
-        assert f"its body of {len(body)} bytes was too large to be kept" in letter.error.message
+        assert letter.error.message == Mentions(len(body))
         with pytest.raises(TaskFailed):
             await system.submitter.handle("foreign-1").result(5)
         await settled(system)

@@ -23,6 +23,7 @@ from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode
+from tests.support.errors import Mentions, raises
 from tests.tasks.flows.shop import (
     Size,
     alone,
@@ -140,7 +141,7 @@ async def test_a_flow_outlasts_the_results_of_its_steps():
         fog.store.expire_now("results")
         assert await states(handle) == ["succeeded", "submitted", "pending"]
         status = await handle.status()
-        assert (status.state, status.note) == ("running", "1 of 3 steps have ended")
+        assert (status.state, status.note) == ("running", Mentions(1, 3))
         seen.append("open a")
         assert await handle.result(30) == 41
 
@@ -224,7 +225,7 @@ async def test_errors_are_handed_on_if_the_gather_returns_them():
 
 async def test_a_value_that_is_too_large_fails_the_step_that_needs_it():
     async with shop.testing():
-        with pytest.raises(TaskFailed, match=r"the value of step .*text .* could not be stored: it has 100002 bytes"):
+        with raises(TaskFailed, "text", 100002):
             await run(chain(text.call(100_000), note))
 
 
@@ -262,7 +263,7 @@ async def test_a_cancelled_step_fails_its_flow(number):
     async with shop.testing():
         handle = await chain(hold.call("a"), times).submit()
         await shop.cancel(f"{handle}.{number}")
-        with pytest.raises(TaskFailed, match=f"TaskCancelled: step {handle}.{number} ended as cancelled"):
+        with raises(TaskFailed, f"{handle}.{number}", type="TaskCancelled"):
             await handle.result(30)
         seen.append("open a")
 
@@ -356,13 +357,13 @@ async def test_a_flow_fails_when_its_submitter_stops_half_way():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):
         submission = await shop.submission(gather(breaking(), into=total))
         await submission.add(next(submission.batches()))
-        with pytest.raises(TaskFailed, match="the submitter stopped before the flow was complete"):
+        with raises(TaskFailed, "submitter"):
             await submission.handle(shop).result(30)
 
 
 async def test_nothing_is_published_without_the_store_or_with_too_large_a_step():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
-        with pytest.raises(MessageTooLarge, match="submit a reference"):
+        with raises(MessageTooLarge, "note"):
             await chain(times.call(1), note.call("x" * 600_000)).submit()
         fog.store.away = True
         with pytest.raises(StoreUnavailable):

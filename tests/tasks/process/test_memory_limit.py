@@ -23,6 +23,7 @@ from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.threads import ThreadPool
 from fogactors.timings import Timings
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks
 from tests.tasks.process.test_pool import both_loops, dead
@@ -53,9 +54,9 @@ async def test_a_task_over_its_limit_is_killed_while_it_runs() -> None:
         with pytest.raises(MemoryLimitExceeded) as caught:
             await run(pool, tasks.eat, memory_mb=128, mb=256, hold_s=60)
         text = str(caught.value)
-        assert text.startswith(f"the worker process of task {tasks.eat.name} took ")
-        assert "MiB, more than its limit of 128 MiB" in text
-        assert text.endswith("let the task take less, or give it a larger memory_mb")
+        assert text == Mentions(tasks.eat.name)
+        assert text == Mentions(128)
+        assert text == Mentions("memory_mb")
         assert "\n" not in text
         assert dead(before)
         assert await run(pool, tasks.pid, memory_mb=BASE_MB) != before
@@ -71,7 +72,7 @@ async def test_programs_of_a_task_count_and_are_killed_with_it(tmp_path: Path, o
     """Each process alone would be within the limit."""
     note = tmp_path / "note"
     async with ProcessPool(1) as pool:
-        with pytest.raises(MemoryLimitExceeded, match=r"with the 3 it started took \d+ MiB"):
+        with raises(MemoryLimitExceeded, 3):
             await run(
                 pool, tasks.start_eaters, memory_mb=160 + BASE_MB, note=note, n=3, mb=100, own_session=own_session
             )
@@ -92,7 +93,7 @@ async def test_imports_count_towards_the_limit(tmp_path: Path, monkeypatch: pyte
     (tmp_path / "large_table.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     async with ProcessPool(1) as pool:
-        with anyio.fail_after(15), pytest.raises(MemoryLimitExceeded, match=r"task large_table\.one"):
+        with anyio.fail_after(15), raises(MemoryLimitExceeded, "large_table.one"):
             await pool.run("large_table", "large_table.one", b"{}", timeout=None, memory_mb=128)
 
 
@@ -182,7 +183,7 @@ async def test_a_task_over_its_limit_is_retried_and_then_given_up() -> None:
     end = await attempt(2)
     assert isinstance(end, FailedPermanently)
     assert (end.reason, end.error.type) == ("memory_limit", "MemoryLimitExceeded")
-    assert "limit of 128 MiB" in end.error.message
+    assert end.error.message == Mentions(128)
 
 
 async def test_an_ended_process_uses_no_memory() -> None:

@@ -18,6 +18,7 @@ from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExce
 from fogactors.tasks.process.frames import Done, Failed, Outcome, Skipped
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.timings import Timings
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.anyio
@@ -103,12 +104,12 @@ async def test_a_failure_is_returned_as_data_and_the_process_stays() -> None:
         assert await value(pool, "pid") == before
 
 
-@pytest.mark.parametrize(("how", "note"), [("result", "object has no JSON form"), ("huge", "bytes are more than")])
+@pytest.mark.parametrize(("how", "note"), [("result", ("object", "JSON")), ("huge", "bytes")])
 async def test_a_result_that_cannot_be_sent_leaves_the_task_succeeded(how: str, note: str) -> None:
     async with ProcessPool(1) as pool:
         outcome = await run(pool, "fail", how=how)
         assert isinstance(outcome, Done)
-        assert note in (outcome.note or "")
+        assert (outcome.note or "") == Mentions(note)
 
 
 async def test_a_traceback_begins_in_the_task() -> None:
@@ -122,7 +123,7 @@ async def test_a_traceback_begins_in_the_task() -> None:
 async def test_waiting_for_a_task_in_a_worker_process_raises_at_once() -> None:
     async with ProcessPool(1) as pool:
         failed = await failure(pool, "wait_for_another")
-        assert "a worker process cannot wait for a task" in failed.error.message
+        assert failed.error.message == Mentions("process=True")
 
 
 async def test_retry_and_skip_are_returned_as_data() -> None:
@@ -199,12 +200,12 @@ async def test_a_slow_import_does_not_use_up_the_time_limit(tmp_path: Path, monk
 @both_loops
 @pytest.mark.parametrize(
     ("how", "end"),
-    [("exit", "exit code 9"), ("kill", "SIGKILL"), ("segfault", "SIGSEGV"), ("close", "exit code 1")],
+    [("exit", 9), ("kill", "SIGKILL"), ("segfault", "SIGSEGV"), ("close", 1)],
 )
 async def test_a_crash_names_its_cause_and_the_next_task_gets_a_new_process(how: str, end: str) -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
-        with pytest.raises(ChildCrashed, match=end):
+        with raises(ChildCrashed, end):
             await run(pool, "die", how=how)
         assert await value(pool, "pid") != before
 
@@ -212,7 +213,7 @@ async def test_a_crash_names_its_cause_and_the_next_task_gets_a_new_process(how:
 @both_loops
 async def test_a_forked_process_does_not_hide_a_crash() -> None:
     async with ProcessPool(1) as pool:
-        with anyio.fail_after(10), pytest.raises(ChildCrashed, match="exit code 7"):
+        with anyio.fail_after(10), raises(ChildCrashed, 7):
             await run(pool, "fork_and_die")
 
 
@@ -249,7 +250,7 @@ async def test_a_process_killed_while_idle_fails_no_task() -> None:
 async def test_a_time_limit_kills_the_task_and_its_programs(tmp_path: Path) -> None:
     note = tmp_path / "note"
     async with ProcessPool(1) as pool:
-        with pytest.raises(TimeLimitExceeded, match="1 s"):
+        with raises(TimeLimitExceeded, 1):
             await run(pool, "stay", note=note.as_posix(), program=True, timeout=1)
         child, program = map(int, note.read_text().split())
         assert not psutil.pid_exists(child)
@@ -293,7 +294,7 @@ async def test_children_end_with_a_killed_parent(tmp_path: Path) -> None:
 @both_loops
 async def test_a_process_that_does_not_start_raises(capfd: pytest.CaptureFixture[str]) -> None:
     async with ProcessPool(1, env={"PYTHONMALLOC": "nonsense"}) as pool:
-        with pytest.raises(StartFailed, match="exit code 1 before it was up"):
+        with raises(StartFailed, 1):
             await run(pool, "add", a=1)
         assert pool.pids() == ()
     assert "Fatal Python error" in capfd.readouterr().err
