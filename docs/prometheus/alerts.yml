@@ -40,7 +40,7 @@ groups:
 
       - alert: FogactorsReaperMissing
         expr: >-
-          max by (queue) (fogactors_queue_messages) > 0 unless on () fogactors_store_away > 0
+          max by (queue) (fogactors_queue_messages) > 0 unless on () fogactors_store_unavailable > 0
           or absent(fogactors_queue_messages{queue="dlq"}) and on () group(fogactors_report_age_seconds)
         for: 10m
         labels: {severity: warning}
@@ -77,7 +77,7 @@ groups:
             the processes that live; start it again. This alert ends an hour after the last report.
 
       - alert: FogactorsStoreUnavailable
-        expr: max by (node) (fogactors_store_away) > 0
+        expr: max by (node) (fogactors_store_unavailable) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -145,7 +145,7 @@ groups:
             At `disk_free_limit` nobody can publish. Free space on this machine: `df -h`, `docker system df`.
 
       - alert: FogactorsQuorumCritical
-        expr: max by (fact) (fogactors_cluster_facts{fact=~"quorum_critical|quorum_lost"}) > 0
+        expr: max by (condition) (fogactors_cluster_conditions{condition=~"quorum_critical|quorum_lost"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -155,7 +155,7 @@ groups:
 
       - alert: FogactorsBrokerNodeDown
         expr: >-
-          max by (fact) (fogactors_cluster_facts{fact=~"node_down|partition"}) > 0
+          max by (condition) (fogactors_cluster_conditions{condition=~"node_down|partition"}) > 0
           or max by (instance) (rabbitmq_unreachable_cluster_peers_count) > 0
         for: 5m
         labels: {severity: warning}

@@ -90,14 +90,16 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
 
 def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     resident = GaugeMetricFamily("fogactors_process_resident_bytes", "Memory of the process", labels=PROCESS)
-    away = GaugeMetricFamily("fogactors_store_away", "1: Redis is unavailable to the process", labels=PROCESS)
+    away = GaugeMetricFamily("fogactors_store_unavailable", "1: Redis is unavailable to the process", labels=PROCESS)
     stopped = GaugeMetricFamily("fogactors_process_stopped", "1: it was stopped in order", labels=PROCESS)
     blocks = CounterMetricFamily("fogactors_loop_blocks", "Times that the event loop was blocked", labels=PROCESS)
     restarts = CounterMetricFamily("fogactors_actor_restarts", "Incarnations after the first", labels=PROCESS)
     duplicates = CounterMetricFamily("fogactors_duplicate_results", "Ends of tasks that had ended", labels=PROCESS)
     letters = CounterMetricFamily("fogactors_dead_letters", "Given up on", labels=(*PROCESS, "reason"))
     dropped = CounterMetricFamily("fogactors_runs_dropped", "Due times without a run", labels=(*PROCESS, "reason"))
-    conditions = GaugeMetricFamily("fogactors_cluster_facts", "How many such facts are seen", labels=(*PROCESS, "fact"))
+    conditions = GaugeMetricFamily(
+        "fogactors_cluster_conditions", "How many such conditions are seen", labels=(*PROCESS, "condition")
+    )
     exits = CounterMetricFamily("fogactors_broker_exits", "Servers that ended by themselves", labels=PROCESS)
     for seen in alive:
         if seen.report.role == SENTINEL:
@@ -131,9 +133,9 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
         return CounterMetricFamily(f"fogactors_{name}", about, labels=(*QUEUE, *more))
 
     started = counter("tasks_started", "Attempts that started")
-    finished = counter("tasks_ended", "Tasks that reached their end", "state")
+    finished = counter("tasks_finished", "Tasks that reached their end", "state")
     retried = counter("tasks_retried", "Attempts that failed with another to follow")
-    requeued = counter("tasks_handed_back", "Tasks that went back to their queue, uncounted")
+    requeued = counter("tasks_requeued", "Tasks that went back to their queue, uncounted")
     crashed = counter("worker_crashes", "Worker processes that died in the middle of a task")
     wait = HistogramMetricFamily("fogactors_task_wait_seconds", "From ready to started", labels=QUEUE)
     run = HistogramMetricFamily("fogactors_task_run_seconds", "Of the last attempt", labels=QUEUE)

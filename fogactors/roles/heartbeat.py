@@ -39,15 +39,15 @@ RETRY_S: Final = 1.0
 class LoopBlocked(Struct, frozen=True, kw_only=True):
     """The event loop has not turned for `blocked_s`.
 
-    `what` names the task that holds it, `where` the file, line and function at that moment. The thread logs it
+    `task_name` names the task that holds it, `location` the file, line and function at that moment. The thread logs it
     immediately; subscribers receive it when the loop resumes.
     """
 
     at: datetime
     node: str
     blocked_s: float
-    what: str
-    where: str
+    task_name: str
+    location: str
 
     level = "error"
     logged_at_source = True
@@ -184,14 +184,14 @@ class _HeartbeatThread:
             self._alarmed = False
         elif not self._alarmed:
             self._alarmed = True
-            task, where = asyncio.current_task(self._loop), ""
-            what = task.get_name() if task is not None else "outside any task"
+            task, location = asyncio.current_task(self._loop), ""
+            task_name = task.get_name() if task is not None else "outside any task"
             frame = sys._current_frames().get(self._loop_thread)  # pyright: ignore[reportPrivateUsage]
             if frame is not None:
                 last = traceback.extract_stack(frame)[-1]
-                where = f"{last.filename}:{last.lineno} in {last.name}"
+                location = f"{last.filename}:{last.lineno} in {last.name}"
             now, node = self._clock.now(), self._context.node
-            alarm = LoopBlocked(at=now, node=node, blocked_s=silent_s, what=what, where=where)
+            alarm = LoopBlocked(at=now, node=node, blocked_s=silent_s, task_name=task_name, location=location)
             log_event(alarm)
             self._emit(alarm)
 

@@ -119,7 +119,7 @@ class Brokers:
                 replicas = await self.nodes[0].replicas()
                 lacks[:] = [f"{queue} is on {on}" for queue, on in replicas.items() if on != names]
                 lacks.extend(f"no {name}" for name in ("tasks.normal", "dlq.parked") if name not in replicas)
-                if not any("topology" in row["what"] for node in self.nodes for row in node.events("SetupDone")):
+                if not any("topology" in row["step"] for node in self.nodes for row in node.events("SetupDone")):
                     lacks.append("no bindings yet")
             return not lacks
 

@@ -189,7 +189,7 @@ async def test_figures_go_their_way_each_role_under_a_user_of_its_own(fog: Fog, 
     reaper = await fog.role("dlq-reaper", **often, **walled.as_("reaper"))
     sink = await fog.role("metrics-sink", METRICS__PORT=str(port), **often, **walled.as_("sink"))
     assert (await fog.submit("add", "--args", '{"a": 1}', **walled.as_("submitter"))).code == 0
-    ended = ("fogactors_tasks_ended_total", "normal", "tier-executor", "succeeded", "light")
+    ended = ("fogactors_tasks_finished_total", "normal", "tier-executor", "succeeded", "light")
     await shows(
         port, {ended: 1, ("fogactors_queue_messages", "dlq"): 0, ("fogactors_queue_messages", RESULTS_PENDING): 0}
     )

@@ -261,9 +261,9 @@ async def test_blocking_task_is_logged_while_heartbeats_continue(fog):
     assert len([beat for beat in beats if beat.lag_s > 0]) >= 5
     assert max(beat.lag_s for beat in beats) > 0.5
     # On a busy machine, startup can also block the loop for long enough to be reported.
-    [alarm] = [each for each in up.logged("LoopBlocked") if handle.id in each["what"]]
-    assert alarm["what"] == f"task {tasks.block_loop.name} {handle.id}"
-    assert "in block_loop" in alarm["where"]
+    [alarm] = [each for each in up.logged("LoopBlocked") if handle.id in each["task_name"]]
+    assert alarm["task_name"] == f"task {tasks.block_loop.name} {handle.id}"
+    assert "in block_loop" in alarm["location"]
     assert alarm["level"] == "error"
 
 
@@ -278,7 +278,7 @@ async def test_a_connection_survives_half_a_minute_of_blocked_loop(fog):
         assert blocked_s > 30
         assert await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S) == 0
     assert len(beats) >= 25
-    assert [alarm["what"] for alarm in up.logged("LoopBlocked")] == [f"task {tasks.block_loop.name} {handle.id}"]
+    assert [alarm["task_name"] for alarm in up.logged("LoopBlocked")] == [f"task {tasks.block_loop.name} {handle.id}"]
     assert not up.logged("ActorExited")
 
 

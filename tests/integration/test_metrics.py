@@ -27,16 +27,16 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
     page = await shows(
         port,
         {
-            ("fogactors_tasks_ended_total", "normal", "tier-executor", "succeeded", "light"): 3,
-            ("fogactors_tasks_ended_total", "normal", "tier-executor", "failed", "light"): 1,
-            ("fogactors_tasks_ended_total", "high", "tier-executor", "succeeded", "heavy"): 1,
+            ("fogactors_tasks_finished_total", "normal", "tier-executor", "succeeded", "light"): 3,
+            ("fogactors_tasks_finished_total", "normal", "tier-executor", "failed", "light"): 1,
+            ("fogactors_tasks_finished_total", "high", "tier-executor", "succeeded", "heavy"): 1,
             ("fogactors_task_wait_seconds_count", *lane): 4,
             ("fogactors_task_run_seconds_bucket", "+Inf", *lane): 4,
             ("fogactors_dead_letters_total", "failed", "dlq-reaper"): 1,
             ("fogactors_tier_running_tasks", "tier-executor", "light"): 0,
-            ("fogactors_store_away", "tier-executor"): 0,
+            ("fogactors_store_unavailable", "tier-executor"): 0,
             ("fogactors_queue_messages", "dlq"): 0,
-            ("fogactors_sink_reports_total", "refused"): 0,
+            ("fogactors_sink_reports_total", "rejected"): 0,
         },
     )
     assert page["fogactors_node_memory_bytes",] > page["fogactors_node_memory_used_bytes",] > 0
@@ -52,7 +52,7 @@ async def test_what_happens_to_tasks_is_on_the_sinks_page(fog):
     assert (await sink.stop()).code == 0
     again = fog.start("run", "metrics-sink", METRICS__PORT=str(port), **often)
     await again.line("metrics-sink is up")
-    await shows(port, {("fogactors_tasks_ended_total", "high", "tier-executor", "succeeded", "heavy"): 1})
+    await shows(port, {("fogactors_tasks_finished_total", "high", "tier-executor", "succeeded", "heavy"): 1})
     for each in (heavy, reaper, again):
         assert (await each.stop()).code == 0
 

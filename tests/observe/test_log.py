@@ -134,11 +134,13 @@ async def test_task_failure_in_the_test_kit_is_logged_once(caplog, ids):
 
 
 def test_a_value_from_outside_forges_neither_another_value_nor_a_line(stream):
-    blocked = LoopBlocked(at=datetime.now(UTC), node="here", blocked_s=30.0, what='a" level="info', where="b\x1b[2J\r")
+    blocked = LoopBlocked(
+        at=datetime.now(UTC), node="here", blocked_s=30.0, task_name='a" level="info', location="b\x1b[2J\r"
+    )
     with cli_logging(stream, "text"):
         log_event(blocked)
     [line] = stream.getvalue().split("\n")[:-1]
-    assert line.endswith(r"""what="a\" level=\"info" where=b\x1b[2J\r""")
+    assert line.endswith(r"""task_name="a\" level=\"info" location=b\x1b[2J\r""")
 
 
 def test_an_error_of_the_users_own_has_its_traceback(stream):

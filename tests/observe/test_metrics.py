@@ -95,7 +95,7 @@ def scrape(reports):
 
 
 def test_every_figure_of_a_report_is_a_series(reports, scrape):
-    assert reports.take(FULL) == "taken"
+    assert reports.take(FULL) == "accepted"
     samples = {key: value for key, value in scrape()[0].items() if value}
     node, process = ("edge-1",), ("edge-1", "7", "up")  # labels in the order of their names
     tier, lane = ("edge-1", "7", "up", "light"), ("edge-1", "low", "7", "up", "light")
@@ -110,7 +110,7 @@ def test_every_figure_of_a_report_is_a_series(reports, scrape):
         ("fogactors_node_memory_used_bytes", *node): 100 * mib,
         ("fogactors_queue_messages", "dlq"): 4,
         ("fogactors_process_resident_bytes", *process): 60 * mib,
-        ("fogactors_store_away", *process): 1,
+        ("fogactors_store_unavailable", *process): 1,
         ("fogactors_process_stopped", *process): 1,
         ("fogactors_loop_blocks_total", *process): 6,
         ("fogactors_runs_dropped_total", "edge-1", "7", "missed", "up"): 8,
@@ -125,10 +125,10 @@ def test_every_figure_of_a_report_is_a_series(reports, scrape):
         ("fogactors_tier_running_tasks", *tier): 1,
         ("fogactors_tier_waiting_tasks", *tier): 2,
         ("fogactors_tasks_started_total", *lane): 6,
-        ("fogactors_tasks_ended_total", "edge-1", "low", "7", "up", "succeeded", "light"): 2,
-        ("fogactors_tasks_ended_total", "edge-1", "low", "7", "up", "failed", "light"): 1,
+        ("fogactors_tasks_finished_total", "edge-1", "low", "7", "up", "succeeded", "light"): 2,
+        ("fogactors_tasks_finished_total", "edge-1", "low", "7", "up", "failed", "light"): 1,
         ("fogactors_tasks_retried_total", *lane): 3,
-        ("fogactors_tasks_handed_back_total", *lane): 4,
+        ("fogactors_tasks_requeued_total", *lane): 4,
         ("fogactors_worker_crashes_total", *lane): 5,
         # Each bucket holds those below it as well.
         ("fogactors_task_wait_seconds_bucket", "0.005", *lane): 1,
@@ -140,7 +140,7 @@ def test_every_figure_of_a_report_is_a_series(reports, scrape):
         ("fogactors_task_run_seconds_bucket", "+Inf", *lane): 3,
         ("fogactors_task_run_seconds_count", *lane): 3,
         ("fogactors_task_run_seconds_sum", *lane): 1.5,
-        ("fogactors_sink_reports_total", "taken"): 1,
+        ("fogactors_sink_reports_total", "accepted"): 1,
     }
 
 
@@ -148,17 +148,19 @@ def test_counters_are_there_at_zero_before_the_first_event(reports, scrape):
     """Prometheus' increase() does not count the first value of a series: an alarm would miss the first event."""
     first = msgspec.structs.replace(Totals(["light"]).next(), id=7, incarnation="a")
     new = msgspec.structs.replace(FULL, process=first)
-    assert reports.take(new) == "taken"
+    assert reports.take(new) == "accepted"
     before = scrape()[0]
-    assert reports.take(msgspec.structs.replace(FULL, process=msgspec.structs.replace(FULL.process, seq=2))) == "taken"
+    assert (
+        reports.take(msgspec.structs.replace(FULL, process=msgspec.structs.replace(FULL.process, seq=2))) == "accepted"
+    )
     counted = {key for key, value in scrape()[0].items() if value and key[0].endswith(("_total", "_count"))}
     assert {before[key] for key in counted} == {0, 1}  # 1: the report itself
 
 
 def test_a_sentinel_says_of_every_kind_of_fact_whether_it_holds(reports, scrape):
-    assert reports.take(SENTINEL) == "taken"
+    assert reports.take(SENTINEL) == "accepted"
     samples, _ = scrape()
-    facts = {key[1]: value for key, value in samples.items() if key[0] == "fogactors_cluster_facts"}
+    facts = {key[1]: value for key, value in samples.items() if key[0] == "fogactors_cluster_conditions"}
     assert facts == dict.fromkeys(get_args(ClusterCondition), 0) | {"alarm": 2}
     assert samples["fogactors_broker_exits_total", "rabbitmq1", "7", "node-sentinel"] == 1
 

@@ -24,13 +24,13 @@ tests:
       # The last dead letter was an hour ago.
       - {series: 'fogactors_dead_letters_total{node="edge-1",role="dlq-reaper",process="7",reason="failed"}', values: '3x90'}
       - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="7"}', values: '0x90'}
-      - {series: 'fogactors_store_away{node="edge-1",role="tier-executor",process="7"}', values: '0x90'}
+      - {series: 'fogactors_store_unavailable{node="edge-1",role="tier-executor",process="7"}', values: '0x90'}
       - {series: 'fogactors_loop_blocks_total{node="edge-1",role="tier-executor",process="7"}', values: '1x90'}
       - {series: 'fogactors_node_clock_skew_seconds{node="edge-1"}', values: '-5x90'}
       - {series: 'fogactors_node_memory_used_bytes{node="edge-1"}', values: '90x90'}
       - {series: 'fogactors_node_memory_bytes{node="edge-1"}', values: '100x90'}
-      - {series: 'fogactors_cluster_facts{node="r1",role="node-sentinel",process="7",fact="quorum_critical"}', values: '0x90'}
-      - {series: 'fogactors_cluster_facts{node="r1",role="node-sentinel",process="7",fact="node_down"}', values: '0x90'}
+      - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="quorum_critical"}', values: '0x90'}
+      - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="node_down"}', values: '0x90'}
       - {series: 'rabbitmq_unreachable_cluster_peers_count{instance="a"}', values: '0x90'}
       - {series: 'rabbitmq_alarms_memory_used_watermark{instance="a"}', values: '0x90'}
       - {series: 'rabbitmq_alarms_free_disk_space_watermark{instance="a"}', values: '0x90'}
@@ -47,8 +47,8 @@ tests:
     input_series:
       - *reports
       - *reaper
-      - {series: 'fogactors_cluster_facts{node="r1",role="node-sentinel",process="7",fact="quorum_critical"}', values: '0x10 1x3 0x30'}
-      - {series: 'fogactors_cluster_facts{node="r1",role="node-sentinel",process="7",fact="node_down"}', values: '0x10 1x3 0x30'}
+      - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="quorum_critical"}', values: '0x10 1x3 0x30'}
+      - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="node_down"}', values: '0x10 1x3 0x30'}
       # It stops in order; its successor has another process id.
       - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="7"}', values: '0x10 1 stale'}
       - {series: 'fogactors_process_stopped{node="edge-1",role="tier-executor",process="8"}', values: '_x13 0x30'}
@@ -162,8 +162,8 @@ tests:
     input_series:
       - *reports
       - *reaper
-      - {series: 'fogactors_store_away{node="edge-1",role="tier-executor",process="7"}', values: '1x90'}
-      - {series: 'fogactors_store_away{node="edge-1",role="dlq-reaper",process="8"}', values: '1x90'}
+      - {series: 'fogactors_store_unavailable{node="edge-1",role="tier-executor",process="7"}', values: '1x90'}
+      - {series: 'fogactors_store_unavailable{node="edge-1",role="dlq-reaper",process="8"}', values: '1x90'}
       - {series: 'fogactors_queue_messages{queue="results.pending"}', values: '3x90'}
     promql_expr_test:
       - expr: ALERTS
@@ -237,16 +237,16 @@ tests:
     input_series:
       - *reports
       - *reaper
-      - {series: 'fogactors_cluster_facts{node="r1",role="node-sentinel",process="7",fact="quorum_critical"}', values: '1x90'}
-      - {series: 'fogactors_cluster_facts{node="r1",role="node-sentinel",process="7",fact="node_down"}', values: '1x90'}
+      - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="quorum_critical"}', values: '1x90'}
+      - {series: 'fogactors_cluster_conditions{node="r1",role="node-sentinel",process="7",condition="node_down"}', values: '1x90'}
       - {series: 'rabbitmq_unreachable_cluster_peers_count{instance="a"}', values: '1x90'}
     promql_expr_test:
       - expr: ALERTS
         eval_time: 20m
         exp_samples:
-          - labels: 'ALERTS{alertname="FogactorsQuorumCritical",alertstate="firing",severity="critical",fact="quorum_critical"}'
+          - labels: 'ALERTS{alertname="FogactorsQuorumCritical",alertstate="firing",severity="critical",condition="quorum_critical"}'
             value: 1
-          - labels: 'ALERTS{alertname="FogactorsBrokerNodeDown",alertstate="firing",severity="warning",fact="node_down"}'
+          - labels: 'ALERTS{alertname="FogactorsBrokerNodeDown",alertstate="firing",severity="warning",condition="node_down"}'
             value: 1
           - labels: 'ALERTS{alertname="FogactorsBrokerNodeDown",alertstate="firing",severity="warning",instance="a"}'
             value: 1

@@ -198,9 +198,9 @@ async def test_a_blocked_loop_is_reported_at_once_with_the_name_of_the_task(capl
         alarm = await system.recorder.wait_for(LoopBlocked)
         [record] = [each for each in caplog.records if each.event == "LoopBlocked"]
         assert spans[0][0].timestamp() < record.created < spans[0][1].timestamp()
-        assert alarm.what == f"task {freeze.name} {handle.id}"
-        assert "test_heartbeat.py" in alarm.where
-        assert "in freeze" in alarm.where
+        assert alarm.task_name == f"task {freeze.name} {handle.id}"
+        assert "test_heartbeat.py" in alarm.location
+        assert "in freeze" in alarm.location
         assert alarm.blocked_s >= 1
         assert not system.recorder.of(ActorExited)
 

@@ -162,7 +162,7 @@ def test_with_the_majority_down_nothing_is_destroyed_and_one_that_returns_heals_
 def quorum_lost(stack: Stack, since: float) -> str:
     """The nodes that a sentinel names."""
     for event in stack.events("rabbitmq1", since):
-        if event["event"] == "ClusterChanged" and event["what"] == "quorum_lost" and event["on"]:
+        if event["event"] == "ClusterChanged" and event["condition"] == "quorum_lost" and event["active"]:
             return event["detail"]
     return ""
 

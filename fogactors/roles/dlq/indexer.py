@@ -37,12 +37,12 @@ T = TypeVar("T")
 
 class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
     """The index was wiped or set back, or the stream was declared anew. The stream is read again from behind
-    `position`, or from its beginning (`None`); `was` is the position before."""
+    `position`, or from its beginning (`None`); `previous` is the position before."""
 
     at: datetime
     worker: str
     position: int | None
-    was: int | None
+    previous: int | None
 
     level = "warning"
 
@@ -263,4 +263,6 @@ class DLQIndexer(Actor[Step]):
         return result
 
     def _emit_reset(self, position: int | None) -> None:
-        self.ctx.emit(DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, was=self._position))
+        self.ctx.emit(
+            DeadLetterIndexReset(at=self._now(), worker=self._worker, position=position, previous=self._position)
+        )

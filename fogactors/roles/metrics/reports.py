@@ -28,7 +28,7 @@ REPLACED: Final = 8
 _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ROLES: Final = frozenset((*REPORTING, ALL_ROLES))
 
-ReportOutcome = Literal["taken", "stale", "refused"]
+ReportOutcome = Literal["accepted", "stale", "rejected"]
 
 
 class MetricsServer(Protocol):
@@ -83,7 +83,7 @@ class Reports:
         """Take a report, and return what became of it.
 
         `stale`: a later one is known, as after a redelivery. So is the report of an earlier incarnation, which an
-        update lets run until the new one is well: counters would jump between the two. `refused`: it has unknown names,
+        update lets run until the new one is up: counters would jump between the two. `rejected`: it has unknown names,
         or its parts do not fit together.
         """
         now, process = self._clock(), report.process
@@ -105,13 +105,13 @@ class Reports:
         self._replaced = {each: before for each, before in self._replaced.items() if each in alive}
         # A new dict instead of a change, because another thread may be reading the old one.
         self._seen = {**alive, key: ReceivedReport(report, process, now)}
-        self.counts["taken"] += 1
-        return "taken"
+        self.counts["accepted"] += 1
+        return "accepted"
 
     def reject(self) -> ReportOutcome:
         """Count a message as refused that is no report, or none that can be used."""
-        self.counts["refused"] += 1
-        return "refused"
+        self.counts["rejected"] += 1
+        return "rejected"
 
     def alive(self) -> list[ReceivedReport]:
         """Return the last report of each process that is not gone, in a fixed order. Any thread may call this."""

@@ -74,7 +74,7 @@ class MetricsSink(ConsumerActor):
     async def on_message(self, message: Delivery) -> None:
         try:
             report = decode(message.body, NodeMetrics, message.content_type)
-            if self._reports.take(report) == "refused":
+            if self._reports.take(report) == "rejected":
                 self._rejected(message, "its role, a tier, a queue or a histogram is not known here")
         except Exception as error:  # these bytes are no report, or it cannot be compared with the one before
             self._reports.reject()
@@ -82,7 +82,7 @@ class MetricsSink(ConsumerActor):
         await message.ack()
 
     def _rejected(self, delivery: Delivery, error: str) -> None:
-        total = self._reports.counts["refused"]
+        total = self._reports.counts["rejected"]
         if total & (total - 1) == 0:
             self.ctx.emit(ReportRejected(at=datetime.now(UTC), key=delivery.routing_key, error=error, total=total))
 

@@ -127,8 +127,8 @@ class Totals:
             case RunsSkipped():
                 self.runs_skipped += event.dropped
             case ClusterChanged():
-                condition = (event.what, event.about, event.detail)
-                (self._cluster.add if event.on else self._cluster.discard)(condition)
+                condition = (event.condition, event.member, event.detail)
+                (self._cluster.add if event.active else self._cluster.discard)(condition)
             case BrokerExited():
                 self._broker_exits += 1
             case ActorStarted(incarnation=number) if number > 1:

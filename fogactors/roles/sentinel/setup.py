@@ -85,5 +85,5 @@ class ClusterSetup(SentinelActor):
         finally:
             file.unlink(missing_ok=True)
 
-    def _emit_done(self, what: str) -> None:
-        self.ctx.emit(SetupDone(at=self._state.now(), broker=self._state.node, what=what))
+    def _emit_done(self, step: str) -> None:
+        self.ctx.emit(SetupDone(at=self._state.now(), broker=self._state.node, step=step))

@@ -82,9 +82,9 @@ class BrokerExited(_NodeEvent, frozen=True, kw_only=True):
 
 
 class SetupDone(_NodeEvent, frozen=True, kw_only=True):
-    """A part of the cluster's configuration was applied: `what`."""
+    """A part of the cluster's configuration was applied: `step`."""
 
-    what: str
+    step: str
 
 
 class ShutdownStep(_NodeEvent, frozen=True, kw_only=True):
@@ -95,11 +95,11 @@ class ShutdownStep(_NodeEvent, frozen=True, kw_only=True):
 
 
 class ClusterChanged(_NodeEvent, frozen=True, kw_only=True):
-    """A `ClusterChange` that this sentinel has seen. `about` is the node that it concerns."""
+    """A `ClusterChange` that this sentinel has seen. `member` is the node that it concerns."""
 
-    what: ClusterCondition
-    on: bool
-    about: str
+    condition: ClusterCondition
+    active: bool
+    member: str
     detail: str = ""
 
     level = "warning"

@@ -116,7 +116,9 @@ class Watcher(SentinelActor):
         state, (what, node, detail) = self._state, condition
         change = ClusterChange(what=what, on=on, node=node, detail=detail, seen_by=state.node, at=state.now())
         state.unsent.append(change)
-        self.ctx.emit(ClusterChanged(at=change.at, broker=state.node, what=what, on=on, about=node, detail=detail))
+        self.ctx.emit(
+            ClusterChanged(at=change.at, broker=state.node, condition=what, active=on, member=node, detail=detail)
+        )
         # A lost notification does no harm: the change is published on the bus as well, and subscribers can ask again.
         with suppress(StoreError, TimeoutError), anyio.fail_after(NOTIFY_S):
             await state.store.notify(EVENTS_CHANNEL, msgspec.json.encode(change).decode())

@@ -100,7 +100,7 @@ async def test_a_wiped_index_is_rebuilt_from_the_stream():
         await indexed(system, count)
         assert table(system) == before
         event = await system.recorder.wait_for(DeadLetterIndexReset)
-        assert (event.position, event.was, event.worker) == (None, count, "node/dlq-reaper")
+        assert (event.position, event.previous, event.worker) == (None, count, "node/dlq-reaper")
         assert not system.recorder.of(ActorExited)
 
 
@@ -149,7 +149,7 @@ async def test_a_redeclared_stream_is_read_from_its_start():
         await indexed(system, 1)
         assert set(table(system)) == {"a-1", "a-2"}
         event = await system.recorder.wait_for(DeadLetterIndexReset)
-        assert (event.position, event.was) == (None, 1000)
+        assert (event.position, event.previous) == (None, 1000)
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])

@@ -229,8 +229,8 @@ async def test_what_executors_do_is_on_the_page():
             await (await system.submit(add, n)).result(5)
         assert (await (await system.submit(fails)).outcome(5)).state == "failed"
         await page.until(
-            lane("fogactors_tasks_ended_total", 3.0, state="succeeded"),
-            lane("fogactors_tasks_ended_total", 1.0, "high", state="failed"),
+            lane("fogactors_tasks_finished_total", 3.0, state="succeeded"),
+            lane("fogactors_tasks_finished_total", 1.0, "high", state="failed"),
             lane("fogactors_task_wait_seconds_count", 3.0),
             lane("fogactors_task_run_seconds_bucket", 3.0, le="+Inf"),
             'fogactors_node_cpu_percent{node="node"} ',
@@ -238,9 +238,9 @@ async def test_what_executors_do_is_on_the_page():
         )
         system.store.away = True
         await system.submit(add, 1)
-        await page.until(series("fogactors_store_away", 1.0))
+        await page.until(series("fogactors_store_unavailable", 1.0))
         system.store.away = False
-        await page.until(series("fogactors_store_away", 0.0))
+        await page.until(series("fogactors_store_unavailable", 0.0))
 
 
 async def test_what_is_no_report_is_refused_and_the_sink_goes_on():
@@ -254,7 +254,7 @@ async def test_what_is_no_report_is_refused_and_the_sink_goes_on():
             Message(b'{"schema":"metrics/1","node":"a b","role":"up","at":"2026-01-02T03:04:05Z","window_s":5}')
         )
         await system.recorder.wait_for(ReportRejected, total=2)
-        await Page(port).until('fogactors_sink_reports_total{outcome="refused"} 2.0', without=("fogactors_node",))
+        await Page(port).until('fogactors_sink_reports_total{outcome="rejected"} 2.0', without=("fogactors_node",))
         await eventually(lambda: not system.broker.depths()["metrics.node"].unsettled, "both are settled")
 
 
@@ -266,7 +266,7 @@ async def test_the_page_stays_when_the_broker_is_away_and_who_is_silent_vanishes
         system.broker.faults.down()
         await page.until(without=("fogactors_node_load1{", "fogactors_report_age_seconds{"))
         system.broker.faults.up()
-        await page.until("fogactors_node_load1{", 'fogactors_sink_reports_total{outcome="refused"} 0.0')
+        await page.until("fogactors_node_load1{", 'fogactors_sink_reports_total{outcome="rejected"} 0.0')
         assert not [e for e in system.recorder.of(ActorExited) if "metrics-endpoint" in e.path]
 
 

@@ -47,7 +47,7 @@ def kept(clock):
 
 def test_the_last_report_of_each_process_is_kept(kept):
     for each in (report(), report(seq=2), report(node="edge-2"), report(role="dlq-reaper"), report(id=8)):
-        assert kept.take(each) == "taken"
+        assert kept.take(each) == "accepted"
     assert [(seen.labels, seen.process.seq) for seen in kept.alive()] == [
         (("edge-1", "dlq-reaper", "7"), 1),
         (("edge-1", "tier-executor", "7"), 2),
@@ -57,32 +57,32 @@ def test_the_last_report_of_each_process_is_kept(kept):
 
 
 def test_an_older_report_does_not_turn_counters_back(kept):
-    assert kept.take(report(seq=5)) == "taken"
+    assert kept.take(report(seq=5)) == "accepted"
     assert kept.take(report(seq=5)) == "stale"
     assert kept.take(report(seq=4)) == "stale"
     assert kept.alive()[0].process.seq == 5
-    assert kept.take(report(seq=1, incarnation="b")) == "taken"  # the next process of the same id
+    assert kept.take(report(seq=1, incarnation="b")) == "accepted"  # the next process of the same id
     assert kept.alive()[0].process.incarnation == "b"
-    assert kept.counts == {"taken": 2, "stale": 2, "refused": 0}
+    assert kept.counts == {"accepted": 2, "stale": 2, "rejected": 0}
 
 
 def test_an_update_that_lets_the_old_process_run_a_while_makes_no_counter_jump(kept, clock):
     """In containers both have the same process id. The new one's counters are the process' from its first report."""
     old, new = "a", "b"
     for now, incarnation, seq, taken in (
-        (0.0, old, 100, "taken"),
-        (5.0, new, 1, "taken"),
+        (0.0, old, 100, "accepted"),
+        (5.0, new, 1, "accepted"),
         (10.0, old, 101, "stale"),
-        (15.0, new, 2, "taken"),
+        (15.0, new, 2, "accepted"),
         (20.0, old, 102, "stale"),
     ):
         clock.now = now
         assert kept.take(report(incarnation=incarnation, seq=seq)) == taken
     assert [(seen.process.incarnation, seen.process.seq) for seen in kept.alive()] == [(new, 2)]
-    assert kept.take(report(incarnation="c", seq=1)) == "taken"  # the new one crashed, and has another in its place
+    assert kept.take(report(incarnation="c", seq=1)) == "accepted"  # the new one crashed, and has another in its place
     assert kept.take(report(incarnation=old, seq=103)) == "stale"
     clock.now = 50.0  # that did not last, and the old one is what there is
-    assert kept.take(report(incarnation=old, seq=105)) == "taken"
+    assert kept.take(report(incarnation=old, seq=105)) == "accepted"
 
 
 def test_who_is_silent_is_gone_and_comes_back(kept, clock):
@@ -94,7 +94,7 @@ def test_who_is_silent_is_gone_and_comes_back(kept, clock):
     assert kept.age_s(kept.alive()[0]) == pytest.approx(29.9)
     clock.now = 30.0
     assert [seen.report.node for seen in kept.alive()] == ["edge-2"]
-    assert kept.take(report(seq=1)) == "taken"  # also with a number that was seen: nobody remembers
+    assert kept.take(report(seq=1)) == "accepted"  # also with a number that was seen: nobody remembers
 
 
 @pytest.mark.parametrize(
@@ -119,19 +119,20 @@ def test_who_is_silent_is_gone_and_comes_back(kept, clock):
     ],
 )
 def test_what_would_make_labels_without_end_or_does_not_fit_together_is_refused(kept, bad):
-    assert kept.take(bad) == "refused"
-    assert (kept.alive(), kept.counts["refused"]) == ([], 1)
+    assert kept.take(bad) == "rejected"
+    assert (kept.alive(), kept.counts["rejected"]) == ([], 1)
 
 
 def test_what_fits_is_taken(kept):
     assert (
-        kept.take(report(tiers=("light", "heavy"), queue_totals=[lane()], bounds_s=[1.0], queues={"dlq": 1})) == "taken"
+        kept.take(report(tiers=("light", "heavy"), queue_totals=[lane()], bounds_s=[1.0], queues={"dlq": 1}))
+        == "accepted"
     )
 
 
 def test_there_is_a_bound_to_how_many_there_can_be(kept, clock):
-    assert all(kept.take(report(id=n)) == "taken" for n in range(reports.MAX_PROCESSES))
-    assert kept.take(report(id=reports.MAX_PROCESSES)) == "refused"
-    assert kept.take(report(id=1, seq=2)) == "taken"
+    assert all(kept.take(report(id=n)) == "accepted" for n in range(reports.MAX_PROCESSES))
+    assert kept.take(report(id=reports.MAX_PROCESSES)) == "rejected"
+    assert kept.take(report(id=1, seq=2)) == "accepted"
     clock.now = 30.0
-    assert kept.take(report(id=reports.MAX_PROCESSES)) == "taken"
+    assert kept.take(report(id=reports.MAX_PROCESSES)) == "accepted"

@@ -108,7 +108,7 @@ def test_the_store_is_away_while_heartbeats_cannot_be_written():
 
 
 def test_blocks_of_the_event_loop_are_counted():
-    assert counted(LoopBlocked(at=AT, node="n", blocked_s=31.0, what="t", where="f:1")).loop_blocks == 1
+    assert counted(LoopBlocked(at=AT, node="n", blocked_s=31.0, task_name="t", location="f:1")).loop_blocks == 1
 
 
 def test_counts_of_known_tiers_are_there_before_the_first_task():
@@ -134,7 +134,7 @@ def test_each_report_has_a_number_and_what_is_no_event_of_ours_counts_nothing():
 
 
 def change(what, on, about="rabbit@b", detail=""):
-    return ClusterChanged(at=AT, broker="rabbit@a", what=what, on=on, about=about, detail=detail)
+    return ClusterChanged(at=AT, broker="rabbit@a", condition=what, active=on, member=about, detail=detail)
 
 
 def test_facts_of_the_cluster_are_those_that_hold_now():

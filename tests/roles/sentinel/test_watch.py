@@ -27,12 +27,12 @@ async def test_a_booting_node_without_peers_reports_a_lost_quorum(tmp_path):
         here.data.mkdir(parents=True)
         (here.data / "kept").touch()
         async with running(here) as recorder:
-            lost = await recorder.wait_for(ClusterChanged, what="quorum_lost", on=True, timeout=20)
+            lost = await recorder.wait_for(ClusterChanged, condition="quorum_lost", active=True, timeout=20)
             assert {B, C} <= set(lost.detail.split(", "))
             for node in (A, B, C):
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
             here.registered = {"other", "third"}
-            await recorder.wait_for(ClusterChanged, what="quorum_lost", on=False, timeout=20)
+            await recorder.wait_for(ClusterChanged, condition="quorum_lost", active=False, timeout=20)
 
 
 async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_path):
@@ -45,10 +45,12 @@ async def test_a_condition_whose_detail_changes_is_reported_last_as_valid(tmp_pa
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled, missing=())
             here.says(A, f"{A} {B} {C}", A)
-            await recorder.wait_for(ClusterChanged, what="quorum_lost", on=True, timeout=20)
+            await recorder.wait_for(ClusterChanged, condition="quorum_lost", active=True, timeout=20)
             here.says(A, f"{A} {B} {C}", "")
-            await recorder.wait_for(ClusterChanged, what="quorum_lost", on=True, count=2, timeout=20)
-            lost = [(each.on, each.detail) for each in recorder.of(ClusterChanged) if each.what == "quorum_lost"]
+            await recorder.wait_for(ClusterChanged, condition="quorum_lost", active=True, count=2, timeout=20)
+            lost = [
+                (each.active, each.detail) for each in recorder.of(ClusterChanged) if each.condition == "quorum_lost"
+            ]
         assert lost == [(True, f"{B}, {C}"), (False, f"{B}, {C}"), (True, f"{B}, {A}, {C}")]
 
 
@@ -61,8 +63,8 @@ async def test_a_critical_queue_is_reported_although_the_tool_failed_at_first(tm
         for node in (A, B):
             here.says(node, f"{A} {B} {C}", f"{A} {B}")
         async with running(here) as recorder:
-            await recorder.wait_for(ClusterChanged, what="node_down", on=True, timeout=20)
-            critical = await recorder.wait_for(ClusterChanged, what="quorum_critical", on=True, timeout=20)
+            await recorder.wait_for(ClusterChanged, condition="node_down", active=True, timeout=20)
+            critical = await recorder.wait_for(ClusterChanged, condition="quorum_critical", active=True, timeout=20)
             assert critical.detail == "tasks.normal"
         assert not (tmp_path / "busy").exists()
         assert sum("check_if_node_is_quorum_critical" in call for call in here.calls) == 2
@@ -74,7 +76,7 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
     ) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
             recorder.clear()
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
@@ -94,7 +96,7 @@ async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
     ) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
             (tmp_path / "peer-hangs").touch()
             await eventually(
                 lambda: sum("list_vhosts" in call for call in here.calls) == 2, "it answers for itself", timeout=30
@@ -134,7 +136,7 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
     async with stage(tmp_path, A, lease_s=60.0) as here:  # a turn takes 20 s
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, what="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
             here.store.away = True
             here.sentinel.notify_changed()  # or it would notice 20 s later
             await recorder.wait_for(StoreLost)
