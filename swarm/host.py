@@ -1,6 +1,6 @@
 """Ask each host of the swarm what docker does not know of it: free disk, used ports and a setting of its network.
 
-`ask_hosts` runs the program in host_facts.py as a job in the fogactors image, once on each host.
+`ask_hosts` runs the program in host_info.py as a job in the fogactors image, once on each host.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from swarm.docker import Docker, DockerFailed
 _ASK_S: Final = 120.0
 """A host may have to pull the image first."""
 _POLL_S: Final = 0.5
-_PROGRAM: Final = Path(__file__).with_name("host_facts.py")
+_PROGRAM: Final = Path(__file__).with_name("host_info.py")
 
 
 @dataclass(frozen=True, slots=True)

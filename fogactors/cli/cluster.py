@@ -15,12 +15,12 @@ from fogactors.cli.common import in_loop, load_settings
 from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.data import DataDir
-from fogactors.cluster.look import inspect_peers
+from fogactors.cluster.peers import inspect_peers
 from fogactors.cluster.plan import View, recovery_blocker
 from fogactors.cluster.server import environment
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, StoreError
-from fogactors.roles.sentinel.former import blank_lease
+from fogactors.roles.sentinel.builder import blank_lease
 from fogactors.runtime.connect import connect
 
 EXIT_REJECTED: Final = 1

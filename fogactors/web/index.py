@@ -24,7 +24,7 @@ from fogactors.store.flows import FLOW
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record, State, records_of
 from fogactors.web.formats import moment
-from fogactors.web.hiding import Redactor
+from fogactors.web.redaction import Redactor
 
 T = TypeVar("T")
 Row = sqlite3.Row

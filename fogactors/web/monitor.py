@@ -29,8 +29,8 @@ from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
 from fogactors.web.formats import moment
-from fogactors.web.hiding import Redactor
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
+from fogactors.web.redaction import Redactor
 from fogactors.wire.codec import decode
 
 WATCHED_S: Final = 1.0

@@ -154,7 +154,7 @@ def test_a_host_says_what_listens_and_how_much_disk_it_has():
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             other = free.getsockname()[1]
-        command = [sys.executable, str(ROOT / "swarm/host_facts.py"), str(port), str(other)]
+        command = [sys.executable, str(ROOT / "swarm/host_info.py"), str(port), str(other)]
         environment = {**os.environ, "FOG_HOST": "here"}
         done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
     said = json.loads(done.stdout)

@@ -11,8 +11,8 @@ from fogactors.messages import ErrorInfo
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record
 from fogactors.web.formats import indented
-from fogactors.web.hiding import Redactor
 from fogactors.web.index import Index, TaskFilter
+from fogactors.web.redaction import Redactor
 from tests.support.errors import raises
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()

@@ -18,7 +18,7 @@ from typing import Final
 import anyio
 
 from fogactors.cluster.ctl import CtlFailed
-from fogactors.cluster.look import probe_peers
+from fogactors.cluster.peers import probe_peers
 from fogactors.errors import StoreError, StoreRejected
 from fogactors.roles.sentinel.state import SentinelState
 

@@ -21,7 +21,7 @@ from fogactors.core import ChildSpec, StartChild, Stop, SupervisorSpec
 from fogactors.errors import ConfigError, SpecError
 from fogactors.roles import heartbeat
 from fogactors.roles.base import RoleContext, controlled
-from fogactors.roles.sentinel.former import ClusterBuilder
+from fogactors.roles.sentinel.builder import ClusterBuilder
 from fogactors.roles.sentinel.leases import LeaseKeeper
 from fogactors.roles.sentinel.setup import ClusterSetup
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState
@@ -84,7 +84,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
         backoff=context.backoff,
         children=(
             ChildSpec(id="server", factory=lambda: ServerKeeper(state), shutdown_s=config.stop_timeout_s + 15.0),
-            ChildSpec(id="former", factory=lambda: ClusterBuilder(state)),
+            ChildSpec(id="builder", factory=lambda: ClusterBuilder(state)),
             ChildSpec(id="setup", factory=lambda: ClusterSetup(state)),
             ChildSpec(id="leases", factory=lambda: LeaseKeeper(state, context.heartbeat.ttl_s)),
             ChildSpec(id="watcher", factory=lambda: Watcher(state)),

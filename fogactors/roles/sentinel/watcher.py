@@ -16,7 +16,7 @@ import msgspec
 
 from fogactors.bus.base import Bus, Message
 from fogactors.cluster.ctl import CtlFailed, Status
-from fogactors.cluster.look import probe_peers
+from fogactors.cluster.peers import probe_peers
 from fogactors.cluster.plan import Reachability, majority
 from fogactors.errors import BusError, QueueFull, StoreError
 from fogactors.messages import ClusterChange, ClusterCondition

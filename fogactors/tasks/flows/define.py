@@ -13,9 +13,9 @@ from fogactors.calls import from_json
 from fogactors.errors import FlowDefinitionError
 from fogactors.store.flows import END, START, Node
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.flows.fit import fits, type_name
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.flows.results import Outcome, paged_type
+from fogactors.tasks.flows.typecheck import fits, type_name
 from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
 
 R = TypeVar("R")

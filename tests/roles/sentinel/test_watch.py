@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from fogactors.roles.sentinel import former
+from fogactors.roles.sentinel import builder
 from fogactors.roles.sentinel.state import (
     ClusterChanged,
     ClusterSettled,
@@ -81,7 +81,7 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
             assert here.sentinel.reason == Mentions(0.5)  # what a probe is told
-            assert sum("cluster_status" in call for call in here.calls) >= former.MAX_UNRESPONSIVE
+            assert sum("cluster_status" in call for call in here.calls) >= builder.MAX_UNRESPONSIVE
             assert sum("list_vhosts" in call for call in here.calls) == 1
             assert here.sentinel.server.running
             (tmp_path / "hangs").unlink()
@@ -151,10 +151,10 @@ async def test_pauses_between_looks_grow_with_the_duration_of_a_status_call(tmp_
         here.says(A, A, A)
         slow = (tmp_path / "tool").read_text().replace("*cluster_status*)", "*cluster_status*) sleep 0.3")
         (tmp_path / "tool").write_text(slow)
-        who_looks = former.ClusterBuilder(here.sentinel)
+        who_looks = builder.ClusterBuilder(here.sentinel)
         assert who_looks._poll_interval(0.1) == 0.1
         await here.sentinel.server.start()
         await eventually((tmp_path / "up").exists, "the server is up")
         await who_looks._own()
-        assert 0.6 <= who_looks._poll_interval(0.1) <= former.MAX_PAUSE_S
+        assert 0.6 <= who_looks._poll_interval(0.1) <= builder.MAX_PAUSE_S
         assert who_looks._poll_interval(20.0) == 20.0

@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from fogactors import Outcome, Service, chain, gather
 from fogactors.errors import TaskError
-from fogactors.tasks.flows.fit import fits
+from fogactors.tasks.flows.typecheck import fits
 from tests.tasks.flows.shop import Size, note, paged_total, shop, text, times, total
 
 other = Service("other")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from fogactors.cluster import plan
 from fogactors.cluster.ctl import CtlFailed, Status
-from fogactors.cluster.look import inspect_peers, probe_peers
+from fogactors.cluster.peers import inspect_peers, probe_peers
 from fogactors.cluster.recover import recover
 from fogactors.cluster.server import install_cookie, write_inetrc
 from fogactors.core import StopRequested

@@ -1,4 +1,4 @@
-"""Print what docker does not say of this host, as a line of JSON: `python host_facts.py PORT...`.
+"""Print what docker does not say of this host, as a line of JSON: `python host_info.py PORT...`.
 
 Runs as a job in the fogactors image, which has nothing of this package. So it uses only the standard library.
 """

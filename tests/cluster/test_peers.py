@@ -7,7 +7,7 @@ import socket
 import anyio
 import pytest
 
-from fogactors.cluster.look import probe_peer, probe_peers
+from fogactors.cluster.peers import probe_peer, probe_peers
 
 pytestmark = pytest.mark.asyncio
 
