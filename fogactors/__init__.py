@@ -9,6 +9,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from fogactors.deprecated import deprecated_names
+
 if TYPE_CHECKING:
     from fogactors.core import Actor, ActorSystem, ChildSpec, Ref, Stop, SupervisorSpec
     from fogactors.errors import FogError
@@ -112,8 +114,6 @@ _HOME = {
 
 
 def __getattr__(name: str) -> Any:
-    try:
-        home = _HOME[name]
-    except KeyError:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}") from None
+    if (home := _HOME.get(name)) is None:
+        return deprecated_names(__name__, stacklevel=3)(name)
     return getattr(import_module(f"{__name__}.{home}"), name)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
+from fogactors.deprecated import deprecated_names
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -312,3 +314,7 @@ def _chain(error: BaseException) -> list[BaseException]:
         links.append(at)
         at = at.__cause__
     return links
+
+
+if not TYPE_CHECKING:
+    __getattr__ = deprecated_names(__name__)

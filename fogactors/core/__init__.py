@@ -1,5 +1,7 @@
 """Actors, mailboxes and supervisors. Depends only on anyio and the standard library."""
 
+from typing import TYPE_CHECKING
+
 from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested
 from fogactors.core.events import (
     ActorEvent,
@@ -41,6 +43,7 @@ from fogactors.core.supervisor import (
 )
 from fogactors.core.system import ActorNode, ActorSystem
 from fogactors.core.timers import Timer
+from fogactors.deprecated import deprecated_names
 
 __all__ = [
     # actors
@@ -88,3 +91,6 @@ __all__ = [
     "SupervisorEscalated",
     "SupervisorPaused",
 ]
+
+if not TYPE_CHECKING:
+    __getattr__ = deprecated_names(__name__)

@@ -1,6 +1,9 @@
 """A kit for tests: a whole system in memory, failures on command, recorded events, and clocks that tests control."""
 
+from typing import TYPE_CHECKING
+
 from fogactors.bus.embedded import Faults
+from fogactors.deprecated import deprecated_names
 from fogactors.testing.clock import FakeClock, SkewedClock, run_virtual
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.kit import Fog, eventually, fog
@@ -44,3 +47,6 @@ __all__ = [
     "SkewedClock",
     "run_virtual",
 ]
+
+if not TYPE_CHECKING:
+    __getattr__ = deprecated_names(__name__)
