@@ -1,8 +1,8 @@
 """Runs RabbitMQ's own command line tools: documented commands only, each with a deadline.
 
 Each run costs half a second of processor time or more, because it starts an Erlang machine of its own. So the sentinel
-runs them rarely, one at a time, and asks the port mappers first (`fogactors.cluster.peers`), which costs nothing. Only a
-command that goes through all queues runs beside another, so that the cluster can be looked at meanwhile.
+runs them rarely, one at a time, and asks the port mappers first (`fogactors.cluster.peers`), which costs nothing. Only
+a command that goes through all queues runs beside another, so that the cluster can be looked at meanwhile.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ def test_every_expression_of_the_dashboard_is_valid(promtool, tmp_path):
 
 def test_the_sink_serves_every_series_that_is_used():
     reports = Reports(("light",), ("dlq",))
-    assert [reports.take(FULL), reports.take(SENTINEL)] == ["taken", "taken"]
+    assert [reports.take(FULL), reports.take(SENTINEL)] == ["accepted", "accepted"]
     served = {sample.name for family in ReportsCollector(reports).collect() for sample in family.samples}
     assert {name for name in SERIES if name.startswith("fogactors_")} <= served
 

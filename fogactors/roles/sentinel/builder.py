@@ -52,7 +52,7 @@ RETRY_S: Final = 5.0
 
 
 class NotFormed(FogError):
-    """A step failed, or the node has waited for its longest time. The supervisor starts the former again."""
+    """A step failed, or the node has waited for its longest time. The supervisor starts the builder again."""
 
 
 def blank_lease(node: str) -> str:

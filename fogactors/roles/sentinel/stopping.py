@@ -23,7 +23,7 @@ POLL_S: Final = 1.0
 class ServerKeeper(SentinelActor):
     """Reports a server that ends by itself, and stops the server after all other actors.
 
-    It never starts the server (the former does), and its own crash leaves the server running.
+    It never starts the server (the builder does), and its own crash leaves the server running.
     """
 
     async def run(self) -> None:

@@ -1,7 +1,7 @@
 """Reports each change of the cluster: missing nodes, alarms, partitions, queues that are about to lose their majority.
 
-It asks the port mappers of the peers, which is cheap, and lets the former look at once when one of them has changed.
-All else comes from the former's last look.
+It asks the port mappers of the peers, which is cheap, and lets the builder look at once when one of them has changed.
+All else comes from the builder's last look.
 """
 
 from __future__ import annotations
