@@ -43,7 +43,18 @@ class FogError(Exception):
 
 
 class ConfigError(FogError):
-    """The configuration is wrong. The command ends with exit code 2."""
+    """The configuration is wrong. The command ends with exit code 2.
+
+    Attributes:
+        key: The dotted name of the invalid setting, if known.
+        source: The file or environment variable that contains the error, if known. It starts the message.
+    """
+
+    def __init__(
+        self, message: str | None = None, *, code: ErrorCode | None = None, key: str = "", source: str = ""
+    ) -> None:
+        super().__init__(f"{source}: {message}" if source else message, code=code)
+        self.key, self.source = key, source
 
 
 class SpecError(ConfigError):

@@ -40,7 +40,7 @@ def wrong(source: str, key: str, text: str) -> ConfigError:
     """Return an error with the source, the table, the key and what is wrong. A dotted key that ends with a quote is a
     table."""
     table, _, last = ("", "", key) if key.endswith('"') else key.rpartition(".")
-    return ConfigError(f"{source}: [{table}] {last}: {text}" if table else f"{source}: [{last}]: {text}")
+    return ConfigError(f"[{table}] {last}: {text}" if table else f"[{last}]: {text}", key=key, source=source)
 
 
 def env_name(key: str) -> str:
@@ -83,7 +83,7 @@ def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[s
     for name in sorted(env.keys() - obsolete):
         known = name in reader.variables or name.removesuffix("_FILE") in reader.variables
         if not known and name.startswith(_PREFIX) and "__" in name and not name.startswith(_IGNORED):
-            raise ConfigError(f"{name}: unknown setting{_hint(name, reader.variables)}")
+            raise ConfigError(f"unknown setting{_hint(name, reader.variables)}", source=name)
     obsolete |= {key: key for key in reader.obsolete}
     if ignored := [written for written, key in obsolete.items() if key in REMOVED]:
         _warn_once(f"fogactors ignores these removed settings; delete them: {', '.join(ignored)}")
@@ -99,19 +99,19 @@ def _parse(path: Path) -> dict[str, Any]:
     try:
         text = path.read_bytes().decode("utf-8-sig")
     except FileNotFoundError:
-        raise ConfigError(f"{path}: there is no such file") from None
+        raise ConfigError("there is no such file", source=str(path)) from None
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
+        raise ConfigError(f"cannot be read: {error.strerror}", source=str(path)) from None
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}: line {line}: not UTF-8") from None
+        raise ConfigError(f"line {line}: not UTF-8", source=str(path)) from None
     try:
         return tomllib.loads(text)
     except ValueError as error:  # TOMLDecodeError, or Python's refusal of an integer with thousands of digits
         what, line = str(error), text.count("\n") + 1
         if at := re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", what):
             what, line = what[: at.start()], int(at[1] or line)
-        raise ConfigError(f"{path}: line {line}: malformed TOML: {what}") from None
+        raise ConfigError(f"line {line}: malformed TOML: {what}", source=str(path)) from None
 
 
 @cache  # Python evaluates annotations again at each call, and a file may have hundreds of queues
@@ -215,7 +215,7 @@ class _Reader:
 
     def _content(self, name: str, content: object) -> dict[str, object]:
         if not isinstance(content, dict):
-            raise ConfigError(f"{self.file}: [{name}]: expected a table, got {_shown(content)}")
+            raise ConfigError(f"[{name}]: expected a table, got {_shown(content)}", key=name, source=self.file)
         return cast("dict[str, object]", content)
 
     def _given(self, full: str, hint: Any, table: Mapping[str, object], key: str) -> tuple[Any, str] | None:
@@ -230,7 +230,7 @@ class _Reader:
     def _from_env(self, key: str, hint: Any) -> Iterator[tuple[Any, str]]:
         for variable, secret in map(_variables, _spellings(key)):
             if variable in self.env and secret in self.env:
-                raise ConfigError(f"{secret}: {variable} is set as well; set one of them")
+                raise ConfigError(f"{variable} is set as well; set one of them", source=secret)
             if variable in self.env:
                 yield _convert(key, hint, self.env[variable], variable, is_text=True), variable
             if secret in self.env:
@@ -249,20 +249,20 @@ class _Reader:
         if isinstance(content, dict):
             name = f"{table}.{key}" if table else key
             hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
-            return ConfigError(f"{self.file}: [{_word(name)}]: unknown table{hint}")
+            return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
-            return ConfigError(f"{self.file}: {_word(key)}: a key outside a table{hint}")
-        return ConfigError(f"{self.file}: [{table}] {_word(key)}: unknown key{hint}")
+            return ConfigError(f"{_word(key)}: a key outside a table{hint}", key=key, source=self.file)
+        return ConfigError(f"[{table}] {_word(key)}: unknown key{hint}", key=f"{table}.{key}", source=self.file)
 
 
 def _secret(name: str, path: str) -> str:
     try:
         text = Path(path).read_bytes().decode()
     except OSError as error:
-        raise ConfigError(f"{name}: cannot read {path}: {error.strerror}") from None
+        raise ConfigError(f"cannot read {path}: {error.strerror}", source=name) from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{name}: cannot read {path}: not UTF-8") from None
+        raise ConfigError(f"cannot read {path}: not UTF-8", source=name) from None
     return text.removesuffix("\n").removesuffix("\r")
 
 

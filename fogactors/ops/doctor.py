@@ -96,6 +96,7 @@ def redis_evicts(setup: Installation) -> Iterator[Problem]:
     eviction = setup.snapshot.store.eviction
     if eviction not in (None, "noeviction"):
         yield Problem(
+            "store_eviction",
             f"Redis may throw data away when its memory is full: maxmemory-policy is {eviction}",
             "Results and leases would vanish, and tasks would run twice.",
             "redis-cli CONFIG SET maxmemory-policy noeviction    (and in redis.conf)",
@@ -105,6 +106,7 @@ def redis_evicts(setup: Installation) -> Iterator[Problem]:
 def redis_not_persistent(setup: Installation) -> Iterator[Problem]:
     if setup.snapshot.store.append_only is False:
         yield Problem(
+            "store_not_persistent",
             "Redis does not write its data to disk: appendonly is no",
             "After a restart of Redis all results are gone, and tasks may run twice.",
             "redis-cli CONFIG SET appendonly yes    (and in redis.conf)",
@@ -115,6 +117,7 @@ def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
     store = setup.snapshot.store
     if store.append_only and store.sync not in (None, "always"):
         yield Problem(
+            "store_fsync",
             f"Redis answers before its data is on disk: appendfsync is {store.sync}",
             "A crash of Redis loses the results of up to three seconds.",
             "redis-cli CONFIG SET appendfsync always    (and in redis.conf)",
@@ -125,6 +128,7 @@ def history_too_large(setup: Installation) -> Iterator[Problem]:
     store, history = setup.snapshot.store, setup.settings.history
     if history.retention_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
+            "history_too_large",
             f"the history may take {history.max_mb} MiB, and Redis has {store.max_mb:g}",
             "When Redis is full it takes no results.",
             f"set [history] max_mb = {int(store.max_mb / 2)}, and restart dlq-reaper",
@@ -142,6 +146,7 @@ def problematic_version(setup: Installation) -> Iterator[Problem]:
     version = int(numbers[0]), int(numbers[1])
     if not OLDEST <= version <= NEWEST:
         yield Problem(
+            "untested_version",
             f"RabbitMQ {text} is not one of the versions that fogactors is tested with, 4.0 to 4.3",
             "Limits, priorities and redelivery differ between versions.",
             "install RabbitMQ 4.3",
@@ -149,6 +154,7 @@ def problematic_version(setup: Installation) -> Iterator[Problem]:
     levels = [queue.name for queue in setup.settings.queues if queue.priority == "levels"]
     if levels and version < LEVELS_SINCE:
         yield Problem(
+            "priority_unsupported",
             f'RabbitMQ {text} has only two priorities, and {", ".join(levels)} has priority = "levels"',
             "Tasks of different priorities run in the wrong order.",
             'install RabbitMQ 4.3, or set priority = "bands"',
@@ -161,6 +167,7 @@ def consumer_timeout_too_short(setup: Installation) -> Iterator[Problem]:
         found = "its default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
         wanted_s = setup.settings.bus.consumer_timeout_s
         yield Problem(
+            "consumer_timeout",
             f"the broker waits {found} for a task, and [bus] consumer_timeout_s is {wanted_s:g}",
             "It takes tasks back that run for longer, and they are started a second time.",
             "fogactors topology apply",
@@ -170,6 +177,7 @@ def consumer_timeout_too_short(setup: Installation) -> Iterator[Problem]:
 def operator_policy(setup: Installation) -> Iterator[Problem]:
     for todo, changed in _group_by_fix(setup, "operator").items():
         yield Problem(
+            "operator_policy",
             f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].summary}",
             "Messages may vanish or be refused though our own policies are right.",
             todo,
@@ -179,6 +187,7 @@ def operator_policy(setup: Installation) -> Iterator[Problem]:
 def topology_differs(setup: Installation) -> Iterator[Problem]:
     for todo, changed in _group_by_fix(setup, "other").items():
         yield Problem(
+            "topology_mismatch",
             f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].summary}",
             "Workers may refuse to start, or queues have other limits than you think (`fogactors topology diff`).",
             todo,
@@ -220,6 +229,7 @@ def missing_permission(setup: Installation) -> Iterator[Problem]:
         lacks = [what for what, names in needs.items() if found[what] not in (names, *ANY)]
         if lacks:
             yield Problem(
+                "missing_permission",
                 f"the broker's user {user.name} has other permissions than [users] says: {', '.join(lacks)}",
                 f"What it lacks is refused: {', '.join(user.roles)} may not work.",
                 shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user.name, *needs.values()]),
@@ -233,6 +243,7 @@ def container_too_small(setup: Installation) -> Iterator[Problem]:
     largest = setup.settings.tiers[-1]
     if text := narrow(largest.name, largest.memory_mb, setup.limit_mb):
         yield Problem(
+            "container_too_small",
             text,
             "This matters only where executors run in this container.",
             f"docker update --memory {largest.memory_mb + OWN_MB}m CONTAINER",

@@ -26,11 +26,13 @@ class Problem(Struct, frozen=True):
     """Something that needs a person.
 
     Attributes:
+        code: A stable identifier of the kind of problem, for programs.
         what: What happened, and to which thing.
         means: What follows from it.
         todo: The command to type, or what to do where there is none.
     """
 
+    code: str
     what: str
     means: str
     todo: str
@@ -47,6 +49,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
 def broker_down(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.broker.error:
         yield Problem(
+            "broker_unavailable",
             snapshot.broker.error,
             "Nobody can submit a task. Workers wait, and go on when it is back. What was confirmed is kept.",
             "rabbitmq-diagnostics check_running    (on the broker's machine)",
@@ -58,12 +61,14 @@ def broker_alarm(snapshot: SystemStatus) -> Iterator[Problem]:
         for alarm in node.alarms:
             hint = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
             yield Problem(
+                "broker_alarm",
                 f"{node.name} is short of {alarm}",
                 "The whole broker takes no messages until there is room again: submits wait, and then fail.",
                 f"{hint}    (on its machine)",
             )
     if snapshot.queues and snapshot.queues.journal_error:
         yield Problem(
+            "journal_unwritable",
             f"`fogactors up` cannot write its data: {snapshot.queues.journal_error}",
             "Submits fail until it can. Running tasks go on.",
             "df -h    (is the disk full?)",
@@ -76,6 +81,7 @@ def cluster_member_down(snapshot: SystemStatus) -> Iterator[Problem]:
     left = len(nodes) - len(down)
     if down:
         yield Problem(
+            "member_down" if 2 * left > len(nodes) else "quorum_lost",
             f"{' and '.join(down)} {_are(down)} down, {left} of {len(nodes)} members of the broker's cluster run",
             "All goes on, but with less in reserve." if 2 * left > len(nodes) else "Most queues do not work.",
             f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
@@ -88,6 +94,7 @@ def cluster_member_down(snapshot: SystemStatus) -> Iterator[Problem]:
 def store_down(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.store.error:
         yield Problem(
+            "store_unavailable",
             snapshot.store.error,
             f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING} until the store is back.",
             "redis-cli ping    (on its machine)",
@@ -100,17 +107,27 @@ def store_read_only(snapshot: SystemStatus) -> Iterator[Problem]:
         return
     means = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
     if "READONLY" in store.write_error or store.role == "slave":
-        yield Problem(f"the store at {store.address} is a replica", means, "let [store] url lead to the master")
+        yield Problem(
+            "store_is_replica",
+            f"the store at {store.address} is a replica",
+            means,
+            "let [store] url lead to the master",
+        )
     elif "OOM" in store.write_error or "maxmemory" in store.write_error:
-        yield Problem(f"the store at {store.address} is full", means, "redis-cli CONFIG SET maxmemory SIZE")
+        yield Problem(
+            "store_full", f"the store at {store.address} is full", means, "redis-cli CONFIG SET maxmemory SIZE"
+        )
     else:
-        yield Problem(f"the store takes no writes: {store.write_error}", means, "redis-cli INFO persistence")
+        yield Problem(
+            "store_unwritable", f"the store takes no writes: {store.write_error}", means, "redis-cli INFO persistence"
+        )
 
 
 def store_nearly_full(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
     if store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb and not store.write_error:
         yield Problem(
+            "store_nearly_full",
             f"the store has {store.used_mb:g} of its {store.max_mb:g} MiB in use",
             "When it is full it takes no results.",
             "redis-cli CONFIG SET maxmemory SIZE",
@@ -124,7 +141,10 @@ def no_topology(snapshot: SystemStatus) -> Iterator[Problem]:
     queues = snapshot.queues
     if queues and not queues.note and all(queue.name != DLQ for queue in queues.queues):
         yield Problem(
-            f"the broker has no queue {DLQ}", "It is not prepared: workers do not start.", "fogactors topology apply"
+            "no_topology",
+            f"the broker has no queue {DLQ}",
+            "It is not prepared: workers do not start.",
+            "fogactors topology apply",
         )
 
 
@@ -137,6 +157,7 @@ def no_worker(snapshot: SystemStatus) -> Iterator[Problem]:
     for command, queues in found.items():
         waiting = sum(queue.ready for queue in queues)
         yield Problem(
+            "no_worker",
             f"{', '.join(queue.name for queue in queues)}: {_count(waiting, 'message')} {_waits(waiting)}, and nobody "
             f"takes {'it' if waiting == 1 else 'them'}",
             "There is no worker, or it is paused (`fogactors resume`).",
@@ -149,6 +170,7 @@ def no_matching_worker(snapshot: SystemStatus) -> Iterator[Problem]:
         names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
         nodes = ", ".join(sorted({beat.node for beat in beats}))
         yield Problem(
+            "no_matching_worker",
             f"tasks are waiting for a matching worker: {names}",
             f"Workers on {nodes} do not know their name or signature, which is normal during a deploy. "
             "The tasks are dead-lettered after [tasks] unknown_for_s.",
@@ -160,6 +182,7 @@ def queue_paused(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _application_queues(snapshot):
         if queue.is_paused and queue.ready:
             yield Problem(
+                "queue_paused",
                 f"{queue.name} is paused, and {_count(queue.ready, 'task')} {_waits(queue.ready)} in it",
                 "No executor takes them until somebody resumes the queue.",
                 f"fogactors resume --queue {shlex.quote(queue.name)}",
@@ -177,6 +200,7 @@ def queue_full(snapshot: SystemStatus) -> Iterator[Problem]:
         else:
             means = "Submits to it fail." if is_full else "When it is full submits to it fail."
         yield Problem(
+            "queue_full" if is_full else "queue_nearly_full",
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
             f"{means} It needs more workers.",
             _worker_command(queue, snapshot.tiers),
@@ -188,6 +212,7 @@ def results_pending(snapshot: SystemStatus) -> Iterator[Problem]:
     if queue and queue.ready:
         is_reaped = queue.consumers > 0
         yield Problem(
+            "results_pending",
             f"{_count(queue.ready, 'result')} {_waits(queue.ready)} in {RESULTS_PENDING}",
             "The store did not take them, so nobody sees them yet. "
             + ("dlq-reaper copies them when it does." if is_reaped else "dlq-reaper would copy them, and none runs."),
@@ -203,6 +228,7 @@ def no_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
     if queue and not queue.consumers:
         wait = f" {_count(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
         yield Problem(
+            "no_reaper",
             "no dlq-reaper runs",
             f"New dead letters are in no list, and none is tried again.{wait}",
             "fogactors run dlq-reaper",
@@ -214,6 +240,7 @@ def dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:
     if letters and letters.last:
         last = letters.last
         yield Problem(
+            "dead_letters",
             f"{_count(letters.count, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
             f"{last.error or last.reason}",
             "These were given up on. Look at them, then replay or purge them.",
@@ -228,6 +255,7 @@ def clock_skew(snapshot: SystemStatus) -> Iterator[Problem]:
     skews = {beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
     for node, skew_s in skews.items():
         yield Problem(
+            "clock_skew",
             f"the clock of {node} is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's",
             "Tasks do not depend on it, but the times in its log and its TLS do.",
             "timedatectl set-ntp true    (on that machine)",

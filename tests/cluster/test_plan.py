@@ -25,6 +25,7 @@ from fogactors.cluster.plan import (
     majority,
     plan,
 )
+from tests.support.errors import Mentions
 
 A, B, C = NODES = ("rabbit@a", "rabbit@b", "rabbit@c")
 ALL = frozenset(NODES)
@@ -61,45 +62,45 @@ TABLE: dict[str, tuple[View, type, str]] = {
     "first boot, the lease is ours": (
         view(A, "blank", blank(B), blank(C), store=held_by(A)),
         Bootstrap,
-        "every node is here",
+        (),
     ),
     "first boot, another holds the lease": (
         view(B, "blank", blank(A), blank(C), store=held_by(A)),
         Wait,
-        "rabbit@a holds the lease",
+        (A, "lease"),
     ),
     "first boot, nobody has the lease yet": (
         view(A, "blank", blank(B), blank(C)),
         Wait,
-        "nobody yet holds the lease",
+        "lease",
     ),
-    "first boot, one is up": (view(B, "blank", up(A, "a"), blank(C), store=held_by(A)), Join, "no member"),
-    "first boot, two are up": (view(C, "blank", up(A, "ab"), up(B, "ab"), store=held_by(A)), Join, "no member"),
+    "first boot, one is up": (view(B, "blank", up(A, "a"), blank(C), store=held_by(A)), Join, ()),
+    "first boot, two are up": (view(C, "blank", up(A, "ab"), up(B, "ab"), store=held_by(A)), Join, ()),
     "first boot, two are up, and differ for a moment": (
         view(C, "blank", up(A, "ab"), up(B, "b"), store=held_by(A)),
         Wait,
-        "do not yet agree",
+        "members",
     ),
     # first boot while the first node is late
     "the first node is late": (
         view(B, "blank", down(A), blank(C), store=held_by(B)),
         Wait,
-        "rabbit@a (not running)",
+        A,
     ),
     "the first node is late and has no name yet": (
         view(C, "blank", down(A, "unresolved"), blank(B), store=held_by(C)),
         Wait,
-        "rabbit@a (its name resolves to nobody)",
+        A,
     ),
-    "nobody has looked at the peers": (view(A, "blank", store=held_by(A)), Wait, "not seen all nodes"),
+    "nobody has looked at the peers": (view(A, "blank", store=held_by(A)), Wait, "nodes"),
     # crash with data kept
-    "crash, data kept": (view(B, "kept", up(A, "abc", "ac"), up(C, "abc", "ac")), Start, "has its data"),
-    "crash, data kept, nobody has looked": (view(B, "kept"), Start, "has its data"),
-    "crash, data kept, it boots": (view(B, "kept", server="starting"), Wait, "boots with the data"),
+    "crash, data kept": (view(B, "kept", up(A, "abc", "ac"), up(C, "abc", "ac")), Start, ()),
+    "crash, data kept, nobody has looked": (view(B, "kept"), Start, ()),
+    "crash, data kept, it boots": (view(B, "kept", server="starting"), Wait, "node"),
     "crash, data kept, the first start failed": (
         view(B, "kept", up(A, "abc", "ac"), up(C, "abc", "ac"), failed=True),
         Start,
-        "has its data",
+        (),
     ),
     # a place that moved to another host and came back to the volume that it had left
     "stale, the others run with a later one": (
@@ -110,186 +111,190 @@ TABLE: dict[str, tuple[View, type, str]] = {
     "stale, nobody else runs": (
         view(C, "kept", down(A), down(B), incarnation=1, store=StoreView(incarnation=2)),
         Block,
-        "older than what rabbit@c ran with last",
+        "docker volume rm",
     ),
-    "stale, nobody has looked": (view(C, "kept", incarnation=1, store=StoreView(incarnation=2)), Block, "older"),
-    "stale, of a version that wrote none": (view(C, "kept", store=StoreView(incarnation=2)), Block, "older"),
-    "stale, Redis gone": (view(C, "kept", incarnation=1, store=None), Start, "has its data"),
-    "stale, Redis empty": (view(C, "kept", incarnation=1), Start, "has its data"),
+    "stale, nobody has looked": (
+        view(C, "kept", incarnation=1, store=StoreView(incarnation=2)),
+        Block,
+        "docker volume rm",
+    ),
+    "stale, of a version that wrote none": (view(C, "kept", store=StoreView(incarnation=2)), Block, "docker volume rm"),
+    "stale, Redis gone": (view(C, "kept", incarnation=1, store=None), Start, ()),
+    "stale, Redis empty": (view(C, "kept", incarnation=1), Start, ()),
     "data of the last incarnation": (
         view(C, "kept", incarnation=2, store=StoreView(incarnation=2)),
         Start,
-        "has its data",
+        (),
     ),
     "data later than Redis knows of, which was put back from a copy": (
         view(C, "kept", incarnation=3, store=StoreView(incarnation=2)),
         Start,
-        "has its data",
+        (),
     ),
-    "neither the data nor Redis has one": (view(C, "kept"), Start, "has its data"),
+    "neither the data nor Redis has one": (view(C, "kept"), Start, ()),
     "stale, and it boots already": (
         view(C, "kept", incarnation=1, store=StoreView(incarnation=2), server="starting"),
         Wait,
-        "boots with the data",
+        "node",
     ),
     "stale, forgotten, and its start failed": (
         view(C, "kept", up(A, "ab"), up(B, "ab"), incarnation=1, store=StoreView(incarnation=2), failed=True),
         WipeThenJoin,
-        "forgotten",
+        (),
     ),
     "stale no more, its volume was removed": (
         view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab"), store=StoreView(incarnation=2)),
         ForgetThenJoin,
-        "lost its data",
+        (),
     ),
     # power cut of all three, started in any order
-    "power cut, the first to come": (view(C, "kept", down(A), down(B)), Start, "has its data"),
+    "power cut, the first to come": (view(C, "kept", down(A), down(B)), Start, ()),
     "power cut, one boots, the others are blank to the eye": (
         view(A, "kept", down(B, "unresolved"), down(C, "silent")),
         Start,
-        "has its data",
+        (),
     ),
     # volume lost
-    "volume of a later node lost": (view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab")), ForgetThenJoin, "lost"),
+    "volume of a later node lost": (view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab")), ForgetThenJoin, ()),
     "volume of the first node lost": (
         view(A, "blank", up(B, "abc", "bc"), up(C, "abc", "bc"), store=held_by(A)),
         ForgetThenJoin,
-        "lost its data",
+        (),
     ),
     "volume lost, one of the others already took it out": (
         view(C, "blank", up(A, "ab"), up(B, "ab")),
         Join,
-        "no member",
+        (),
     ),
     "volume lost, and they do not yet see that it is gone": (
         view(C, "blank", up(A, "abc"), up(B, "abc")),
         Wait,
-        "still take it for running",
+        "running",
     ),
     "taken out, and another went down since": (
         view(C, "blank", up(A, "ab", "a"), down(B)),
         Wait,
-        "no majority",
+        "majority",
     ),
     # a join that was interrupted: the node may be a member already
-    "a join was interrupted": (view(C, "joining", up(A, "ac", "a"), blank(B)), Start, "may be a member already"),
-    "a join was interrupted, and all went down": (view(C, "joining", down(A), blank(B)), Start, "may be a member"),
+    "a join was interrupted": (view(C, "joining", up(A, "ac", "a"), blank(B)), Start, "join"),
+    "a join was interrupted, and all went down": (view(C, "joining", down(A), blank(B)), Start, "join"),
     "what a join has left does not start, and it is no member": (
         view(C, "joining", up(A, "ab"), up(B, "ab"), failed=True),
         Join,
-        "no member",
+        (),
     ),
     "what a join has left does not start, and nobody knows what another has": (
         view(C, "joining", down(A), blank(B), failed=True, store=held_by(C)),
         Start,
-        "may be a member already",
+        "join",
     ),
     "what a join has left does not start, and nobody has data": (
         view(C, "joining", blank(A), blank(B), failed=True, store=held_by(C)),
         Bootstrap,
-        "every node is here",
+        (),
     ),
     # one that found nobody to join is up as a cluster of its own for a moment
     "one is up alone, and another may have the cluster's data": (
         view(C, "blank", up(B, "b"), down(A)),
         Wait,
-        "rabbit@b may not be the whole cluster, and these may have its data: rabbit@a (not running)",
+        (A, B),
     ),
     "one has begun, and another that was blank joins it": (
         view(C, "blank", up(A, "a"), Peer(name=B, reachability="down", joins=A)),
         Join,
-        "no member",
+        (),
     ),
     "one is up alone, and another joins a third": (
         view(C, "blank", up(B, "b"), Peer(name=A, reachability="down", joins=C)),
         Wait,
-        "these may have its data: rabbit@a",
+        A,
     ),
     # a majority's data is lost: only a person can decide
     "volumes of two lost, the survivor": (
         view(A, "kept", blank(B), blank(C), server="up", members=ALL, running=names("a")),
         Block,
-        "run `fogactors cluster recover` on rabbit@a",
+        ("fogactors cluster recover", A),
     ),
     "volumes of two lost, one of them": (
         view(B, "blank", up(A, "abc", "a"), blank(C)),
         Block,
-        "rabbit@b, rabbit@c lost their data",
+        (B, C, "fogactors cluster recover"),
     ),
     "volumes of two lost, the survivor pauses or boots": (
         view(A, "kept", blank(B), blank(C), server="starting"),
         Block,
-        "run `fogactors cluster recover` on rabbit@a",
+        ("fogactors cluster recover", A),
     ),
     "a person recovers": (
         view(A, "kept", blank(B), down(C), server="up", members=ALL, running=names("a"), abandoned=names("c")),
         Recover,
-        "a person has decided",
+        (),
     ),
     "a person recovers, and a majority may come back": (
         view(A, "kept", blank(B), down(C), server="up", members=ALL, running=names("a"), abandoned=names("")),
         Wait,
-        "quorum lost",
+        "quorum",
     ),
     "a recovery was interrupted": (
         view(A, "kept", blank(B), blank(C), server="up", members=names("a"), running=names("a"), abandoned=names("")),
         Recover,
-        "a person has decided",
+        (),
     ),
     "a node recovers, and another would join it": (
         view(B, "blank", up(A, "a"), blank(C), store=StoreView(recovering=A)),
         Wait,
-        "rabbit@a still recovers",
+        A,
     ),
     # forgotten while it kept data
-    "forgotten, and its start failed": (view(C, "kept", up(A, "ab"), up(B, "ab"), failed=True), WipeThenJoin, "forgot"),
+    "forgotten, and its start failed": (view(C, "kept", up(A, "ab"), up(B, "ab"), failed=True), WipeThenJoin, ()),
     "forgotten, and it boots for too long": (
         view(C, "kept", up(A, "ab"), up(B, "ab"), failed=True, server="starting"),
         WipeThenJoin,
-        "forgotten",
+        (),
     ),
     "forgotten, and it comes up and believes to be a member": (
         view(C, "kept", up(A, "ab"), up(B, "ab"), server="up", members=ALL, running=names("c")),
         WipeThenJoin,
-        "forgotten",
+        (),
     ),
-    "forgotten, not started yet": (view(C, "kept", up(A, "ab"), up(B, "ab")), Start, "has its data"),
+    "forgotten, not started yet": (view(C, "kept", up(A, "ab"), up(B, "ab")), Start, ()),
     "forgotten by one, the other is not in view": (
         view(C, "kept", up(A, "ab"), down(B), failed=True),
         Start,
-        "has its data",
+        (),
     ),
     "forgotten by one, still a member for the other": (
         view(C, "kept", up(A, "ab"), up(B, "abc"), failed=True),
         Start,
-        "has its data",
+        (),
     ),
     "forgotten by two that are no cluster": (
         view(C, "kept", up(A, "a"), up(B, "b"), failed=True),
         Start,
-        "has its data",
+        (),
     ),
     "forgotten by two of whom one does not run": (
         view(C, "kept", up(A, "ab", "a"), up(B, "ab", "a"), failed=True),
         Start,
-        "has its data",
+        (),
     ),
     # volume of one lost while another is down
     "volume lost while another is down": (
         view(C, "blank", up(A, "abc", "a"), down(B)),
         Wait,
-        "only when all others run; rabbit@b does not",
+        B,
     ),
     "volume lost while another boots": (
         view(C, "blank", up(A, "abc", "a"), up(B, "abc", "ab")),
         Wait,
-        "rabbit@b does not, or not yet",
+        B,
     ),
-    "volumes of two lost": (view(C, "blank", down(A), blank(B), store=held_by(C)), Wait, "rabbit@a (not running)"),
+    "volumes of two lost": (view(C, "blank", down(A), blank(B), store=held_by(C)), Wait, A),
     # power cut with Redis gone
-    "power cut, Redis gone": (view(A, "kept", down(B), down(C), store=None), Start, "has its data"),
-    "blank, Redis gone": (view(A, "blank", blank(B), blank(C), store=None), Wait, "Redis is away"),
-    "blank beside a cluster, Redis gone": (view(C, "blank", up(A, "ab"), up(B, "ab"), store=None), Wait, "Redis is"),
+    "power cut, Redis gone": (view(A, "kept", down(B), down(C), store=None), Start, ()),
+    "blank, Redis gone": (view(A, "blank", blank(B), blank(C), store=None), Wait, "Redis"),
+    "blank beside a cluster, Redis gone": (view(C, "blank", up(A, "ab"), up(B, "ab"), store=None), Wait, "Redis"),
     "up, Redis gone": (
         view(A, "kept", up(B, "abc"), up(C, "abc"), server="up", members=ALL, running=ALL, store=None),
         Ready,
@@ -299,48 +304,48 @@ TABLE: dict[str, tuple[View, type, str]] = {
     "up, majority lost": (
         view(A, "kept", down(B), down(C), server="up", members=ALL, running=names("a")),
         Wait,
-        "quorum lost: of rabbit@a, rabbit@b, rabbit@c these do not run: rabbit@b, rabbit@c",
+        ("quorum", B, C),
     ),
-    "blank, majority lost": (view(C, "blank", down(A, "silent"), down(B, "silent")), Wait, "its host does not answer"),
+    "blank, majority lost": (view(C, "blank", down(A, "silent"), down(B, "silent")), Wait, "host"),
     # Redis and the nodes differ: the nodes are right
-    "Redis empty, the cluster lives, data kept": (view(C, "kept", up(A, "abc"), up(B, "abc")), Start, "has its data"),
+    "Redis empty, the cluster lives, data kept": (view(C, "kept", up(A, "abc"), up(B, "abc")), Start, ()),
     "Redis empty, the cluster lives, blank": (
         view(C, "blank", up(A, "abc", "ab"), up(B, "abc", "ab")),
         ForgetThenJoin,
-        "lost its data",
+        (),
     ),
     "Redis names a master that does not exist": (
         view(A, "blank", blank(B), blank(C), store=held_by("rabbit@x")),
         Wait,
-        "rabbit@x holds the lease",
+        ("rabbit@x", "lease"),
     ),
     # two nodes claim to be first
     "two are clusters of their own, a third is blank": (
         view(C, "blank", up(A, "a"), up(B, "b"), store=held_by(C)),
         Block,
-        "two clusters, rabbit@a and rabbit@b",
+        ("clusters", A, B),
     ),
     "two are clusters of their own, one is ours": (
         view(A, "kept", up(B, "b"), down(C), server="up", members=names("a"), running=names("a")),
         Block,
-        "two clusters",
+        "clusters",
     ),
     "ours is alone, and the majority is another cluster": (
         view(A, "kept", up(B, "bc"), up(C, "bc"), server="up", members=names("a"), running=names("a")),
         Block,
-        "two clusters",
+        "clusters",
     ),
     # wrong cookie; a name that resolves to nobody
     "wrong cookie, blank": (
         view(B, "blank", down(A, "refused"), blank(C), store=held_by(B)),
         Block,
-        "rabbit@a refuses our Erlang cookie",
+        (A, "[cluster] cookie_file"),
     ),
-    "wrong cookie, data kept": (view(B, "kept", down(A, "refused"), down(C, "refused")), Start, "has its data"),
+    "wrong cookie, data kept": (view(B, "kept", down(A, "refused"), down(C, "refused")), Start, ()),
     "no name resolves": (
         view(A, "blank", down(B, "unresolved"), down(C, "unresolved"), store=held_by(A)),
         Wait,
-        "resolves to nobody",
+        "name",
     ),
     # up
     "all is well": (
@@ -348,7 +353,7 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Ready,
         "",
     ),
-    "it boots for the first time": (view(A, "blank", blank(B), blank(C), server="starting"), Wait, "boots"),
+    "it boots for the first time": (view(A, "blank", blank(B), blank(C), server="starting"), Wait, "node"),
 }
 
 
@@ -359,12 +364,12 @@ def test_the_plan_for_each_situation(case):
     action = plan(seen)
 
     assert type(action) is kind, action
-    assert why in getattr(action, "reason", "")
+    assert getattr(action, "reason", "") == Mentions(why)
     assert isinstance(action, Ready) or action.reason
 
 
 def test_the_plan_names_a_peer_that_is_up():
-    assert plan(TABLE["first boot, one is up"][0]) == Join(A, "it is blank, and no member of rabbit@a")
+    assert plan(TABLE["first boot, one is up"][0]) == Join(A, Mentions(A))
     forget = plan(TABLE["volume of the first node lost"][0])
     assert isinstance(forget, ForgetThenJoin)
     assert forget.peer in (B, C)

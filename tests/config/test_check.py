@@ -1,7 +1,6 @@
 """The cross-checks, as a table: one change to the defaults, and what is found."""
 
 import json
-import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -11,6 +10,7 @@ import pytest
 from fogactors.config.check import Finding, check, overlong
 from fogactors.config.settings import Settings
 from fogactors.tasks.task import Registry, task
+from tests.support.errors import Mentions
 
 
 def changed(**tables) -> Settings:
@@ -26,20 +26,20 @@ def test_defaults_are_fine():
 @pytest.mark.parametrize(
     ("tables", "level", "key", "says"),
     [
-        ({"shutdown": {"timeout_s": 20.0}}, "error", "shutdown.timeout_s", "20.0 is not more than .*drain_s = 20.0"),
-        ({"tasks": {"time_limit_s": 1740.1}}, "error", "tasks.time_limit_s", "more than 1740, which"),
-        ({"heartbeat": {"ttl_s": 59.0}}, "error", "heartbeat.ttl_s", "59.0 is less than twice interval_s = 30.0"),
-        ({"heartbeat": {"loop_dead_s": 29.0}}, "error", "heartbeat.loop_dead_s", "29.0 is less than loop_blocked_s"),
-        ({"probe": {"port": 9464}, "metrics": {"port": 9464}}, "error", "metrics.port", "9464 is .probe. port as well"),
-        ({"store": {"result_ttl_s": 90.0}}, "warning", "store.result_ttl_s", "90.0 is not more than the 90 s"),
-        ({"shutdown": {"timeout_s": 27.9}}, "warning", "shutdown.timeout_s", "27.9 leaves less than 8 s after .*20"),
-        ({"bus": {"max_body_bytes": 65_535}}, "warning", "store.result_inline_bytes", "65536 is more than"),
+        ({"shutdown": {"timeout_s": 20.0}}, "error", "shutdown.timeout_s", (20.0, "drain_s")),
+        ({"tasks": {"time_limit_s": 1740.1}}, "error", "tasks.time_limit_s", 1740),
+        ({"heartbeat": {"ttl_s": 59.0}}, "error", "heartbeat.ttl_s", (59.0, "interval_s", 30.0)),
+        ({"heartbeat": {"loop_dead_s": 29.0}}, "error", "heartbeat.loop_dead_s", (29.0, "loop_blocked_s")),
+        ({"probe": {"port": 9464}, "metrics": {"port": 9464}}, "error", "metrics.port", (9464, "[probe] port")),
+        ({"store": {"result_ttl_s": 90.0}}, "warning", "store.result_ttl_s", (90.0, 90)),
+        ({"shutdown": {"timeout_s": 27.9}}, "warning", "shutdown.timeout_s", (27.9, 8, 20.0)),
+        ({"bus": {"max_body_bytes": 65_535}}, "warning", "store.result_inline_bytes", 65536),
     ],
 )
 def test_found(tables, level, key, says):
     finding = check(changed(**tables))[0]
     assert (finding.level, finding.key) == (level, key)
-    assert re.search(says, finding.text)
+    assert finding.text == Mentions(says)
 
 
 @pytest.mark.parametrize(
@@ -85,10 +85,10 @@ def test_modules_that_cannot_be_imported(tmp_path, monkeypatch):
         monkeypatch.delitem(sys.modules, name, raising=False)
     modules = ("check_fine", "check_raises", "check_exits", "check_broken", "check_absent")
     texts = [each.text for each in check(changed(tasks={"modules": modules}))]
-    assert texts[0] == "cannot import check_raises: ValueError: first"
-    assert texts[1] == "cannot import check_exits: SystemExit: 3"
-    assert texts[2].startswith("cannot import check_broken: SyntaxError: ")
-    assert texts[3:] == ["cannot import check_absent: ModuleNotFoundError: No module named 'check_absent'"]
+    assert texts[0] == Mentions("check_raises", "ValueError", "first")
+    assert texts[1] == Mentions("check_exits", "SystemExit", 3)
+    assert texts[2] == Mentions("check_broken", "SyntaxError")
+    assert texts[3:] == [Mentions("check_absent", "ModuleNotFoundError")]
     assert check(changed(tasks={"modules": ("check_absent",)}))[0] == Finding("error", "tasks.modules", texts[3])
 
 
@@ -97,8 +97,7 @@ def test_a_task_that_outlasts_what_the_broker_allows_is_found():
     task(name="fine", time_limit=1740, registry=registry)(lambda: None)
     task(name="slow", time_limit=7200, registry=registry)(lambda: None)
     assert [each.text for each in overlong(Settings(), registry)] == [
-        "task slow: its time_limit of 7200 s is more than the 1740 s that [bus] consumer_timeout_s leaves it; "
-        "split the task, or raise that key and run `fogactors topology apply`"
+        Mentions("slow", "time_limit", 7200, 1740, "[bus] consumer_timeout_s", "fogactors topology apply")
     ]
     assert not list(overlong(changed(bus={"consumer_timeout_s": 7260.0}), registry))
 

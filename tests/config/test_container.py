@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from fogactors.config.container import memory_limit_mb, narrow, task_memory_mb
+from tests.support.errors import Mentions
 
 MIB = 1 << 20
 NO_LIMIT = "9223372036854771712\n"
@@ -52,4 +53,4 @@ def test_tasks_share_what_the_executor_leaves_of_its_container(asked_mb, limit_m
 
 def test_an_executor_says_that_its_container_is_too_small_for_its_tier():
     assert narrow("heavy", 1024, None) == narrow("heavy", 1024, 1216) == ""
-    assert narrow("heavy", 1024, 1215).endswith("give the container 1216 MiB")
+    assert narrow("heavy", 1024, 1215) == Mentions(1216)

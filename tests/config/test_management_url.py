@@ -9,6 +9,7 @@ import pytest
 from fogactors.config.settings import load
 from fogactors.ops import topology
 from fogactors.ops.topology import management_url
+from tests.support.errors import Mentions
 
 
 @pytest.mark.parametrize(
@@ -44,4 +45,4 @@ async def test_the_api_of_another_broker_answers_when_the_first_is_down(monkeypa
             None, {"FOGACTORS_BUS__URL": "amqp://a,b", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True
         )
         async with topology.open_management(settings) as management:
-            assert str(management) == f"the management API at {live}"
+            assert str(management) == Mentions(live)

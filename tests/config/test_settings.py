@@ -12,6 +12,7 @@ from fogactors.config.load import env_name, masked
 from fogactors.config.settings import Settings, load
 from fogactors.errors import ConfigError
 from fogactors.tasks.tiers import DEFAULT_TIERS
+from tests.support.errors import Mentions, raises
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"
 UNCOMMENTED = re.sub(r"(?m)^#(?=\S)", "", SAMPLE.read_text())
@@ -75,13 +76,13 @@ def test_defaults_without_a_file():
 
 
 def test_no_file_where_one_is_needed():
-    with pytest.raises(ConfigError, match=r"^actors\.toml: there is no such file$"):
+    with raises(ConfigError, source="actors.toml"):
         load(None, {}, default_ok=False)
 
 
 @pytest.mark.parametrize("default_ok", [True, False])
 def test_named_file_must_exist(default_ok):
-    with pytest.raises(ConfigError, match=r"^other\.toml: there is no such file$"):
+    with raises(ConfigError, source="other.toml"):
         load(Path("other.toml"), {}, default_ok=default_ok)
 
 
@@ -157,77 +158,76 @@ def test_byte_order_mark_is_no_error():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[executor]\nlook_ahed = 1", "[executor] look_ahed: unknown key; did you mean look_ahead?"),
-        ("[executer]\n", "[executer]: unknown table; did you mean [executor]?"),
-        ("[shutdown]\ndrain_s = 1", "[shutdown] drain_s: unknown key; did you mean [executor] drain_s?"),
+        ("[executor]\nlook_ahed = 1", ("[executor] look_ahed", "unknown", "look_ahead")),
+        ("[executer]\n", ("[executer]", "unknown", "[executor]")),
+        ("[shutdown]\ndrain_s = 1", ("[shutdown] drain_s", "[executor] drain_s")),
         ("[log]\nxyz = 1", "[log] xyz: unknown key; known: level, format"),
         ("[log]\n'l\\nx' = 1", r"""[log] l\nx: unknown key; known: level, format"""),
         ('[log]\n"l\\nx" = 1', r"""[log] "l\nx": unknown key; known: level, format"""),
-        ("drain_s = 1", "drain_s: a key outside a table; did you mean [executor] drain_s?"),
-        ("executor = 1", "[executor]: expected a table, got 1"),
-        ("[[executor]]\n", "[executor]: expected a table, got a list"),
-        ("[tiers]\nlight = 1", "[tiers.light]: expected a table, got 1"),
-        ("[tiers]\n", "[tiers]: expected at least one table, e.g. [tiers.light]"),
-        ("[tiers.Big]\n", '[tiers]: "Big" is no name; expected lower-case letters, digits and single _'),
-        ("[tiers.big]\ncpu=1", "[tiers.big] memory_mb: missing; each table of [tiers] states cpu, memory_mb, slots"),
-        ("[tiers.light]\ncpu='much'", '[tiers.light] cpu: expected a number, got "much"'),
-        ("[tiers.light]\nslot = 1", "[tiers.light] slot: unknown key; did you mean slots?"),
-        ("[executor]\ndrain_s = true", "[executor] drain_s: expected a number, got true"),
-        ("[executor]\ndrain_s = {}", "[executor] drain_s: expected a number, got a table"),
-        ("[executor]\ndrain_s = nan", "[executor] drain_s: expected a number > 0 and <= 31536000, got nan"),
-        ("[executor]\ndrain_s = inf", "[executor] drain_s: expected a number > 0 and <= 31536000, got inf"),
-        ("[executor]\nlook_ahead = 0", "[executor] look_ahead: expected a whole number >= 1 and <= 10000, got 0"),
-        ("[executor]\nlook_ahead = 1.5", "[executor] look_ahead: expected a whole number, got 1.5"),
+        ("drain_s = 1", "[executor] drain_s"),
+        ("executor = 1", ("[executor]", 1)),
+        ("[[executor]]\n", ("[executor]", "list")),
+        ("[tiers]\nlight = 1", ("[tiers.light]", 1)),
+        ("[tiers]\n", ("[tiers]", "[tiers.light]")),
+        ("[tiers.Big]\n", ("[tiers]", "Big")),
+        ("[tiers.big]\ncpu=1", ("[tiers.big] memory_mb", "cpu", "slots")),
+        ("[tiers.light]\ncpu='much'", ("[tiers.light] cpu", "much")),
+        ("[tiers.light]\nslot = 1", ("[tiers.light] slot", "unknown", "slots")),
+        ("[executor]\ndrain_s = true", ("[executor] drain_s", "true")),
+        ("[executor]\ndrain_s = {}", ("[executor] drain_s", "table")),
+        ("[executor]\ndrain_s = nan", ("[executor] drain_s", 0, 31536000, "nan")),
+        ("[executor]\ndrain_s = inf", ("[executor] drain_s", 0, 31536000, "inf")),
+        ("[executor]\nlook_ahead = 0", ("[executor] look_ahead", 1, 10000, 0)),
+        ("[executor]\nlook_ahead = 1.5", ("[executor] look_ahead", 1.5)),
         (
             "[tasks]\ntime_limit_s = 1741",
-            "[tasks] time_limit_s: 1741.0 is more than 1740, which [bus] consumer_timeout_s = 1800.0 leaves a task",
+            ("[tasks] time_limit_s", 1741.0, 1740, "[bus] consumer_timeout_s", 1800.0),
         ),
         (
             "[bus]\nconsumer_timeout_s = 900",
-            "[tasks] time_limit_s: 1500.0 is more than 840, which [bus] consumer_timeout_s = 900.0 leaves a task",
+            ("[tasks] time_limit_s", 1500.0, 840, "[bus] consumer_timeout_s", 900.0),
         ),
         (
             "[bus]\nconsumer_timeout_s = 60",
-            "[bus] consumer_timeout_s: expected a number > 60 and <= 31536000, got 60",
+            ("[bus] consumer_timeout_s", 60, 31536000),
         ),
-        ("[tasks]\nmodules = 'a'", '[tasks] modules: expected a list of text, got "a"'),
-        ("[tasks]\nmodules = [1]", "[tasks] modules: expected a list of text, got a list"),
+        ("[tasks]\nmodules = 'a'", ("[tasks] modules", '"a"')),
+        ("[tasks]\nmodules = [1]", ("[tasks] modules", "list")),
         ("[bus]\nurl = 1", "[bus] url: expected text, got 1"),
-        ("[log]\nlevel = 'loud'", '[log] level: expected one of debug, error, info, warning, got "loud"'),
-        ("[node]\nname = 'a.b'", '[node] name: expected at most 63 letters, digits, - and _, got "a.b"'),
-        ('[node]\nname = "a\\n"', r'[node] name: expected at most 63 letters, digits, - and _, got "a\n"'),
-        ("[bus]\nurl = 'nats://u:p@h'", '[bus] url: scheme "nats" is not supported; supported: memory, amqp, amqps'),
+        ("[log]\nlevel = 'loud'", ("[log] level", "debug", "error", "info", "warning", "loud")),
+        ("[node]\nname = 'a.b'", ("[node] name", 63, "a.b")),
+        ('[node]\nname = "a\\n"', ("[node] name", 63, "a\\n")),
+        ("[bus]\nurl = 'nats://u:p@h'", ("[bus] url", "nats", "memory", "amqp", "amqps")),
         (
             "[bus]\nurl = 'amqp://u:p@h'",
-            "[store] url: [bus] url and [store] url must both be memory:// or neither; "
-            "name the other one too, e.g. by FOGACTORS_STORE__URL",
+            ("[store] url", "[bus]", "memory://", "FOGACTORS_STORE__URL"),
         ),
-        ("[store]\nurl = 'redis'", "[store] url: expected a URL such as memory://"),
-        ("[store]\nurl = 'redis://u:secret'", "[store] url: expected a URL such as redis://user:password@host:6379/0"),
+        ("[store]\nurl = 'redis'", ("[store] url", "URL", "memory://")),
+        ("[store]\nurl = 'redis://u:secret'", ("[store] url", "URL", "redis://user:password@host:6379/0")),
         (
             f"[tiers.a]\n{TIER}[tiers.b]\ncpu = 0.5\nmemory_mb = 512\nslots = 1",
-            "[tiers.b] cpu: 0.5 is less than the 1.0 of [tiers.a]; list tiers from small to large",
+            ("[tiers.b] cpu", 0.5, 1.0, "[tiers.a]"),
         ),
         (
             f"[tiers.a]\n{TIER}[tiers.b]\ncpu = 1\nmemory_mb = 256\nslots = 1",
-            "[tiers.b] memory_mb: 256 is less than the 512 of [tiers.a]; list tiers from small to large",
+            ("[tiers.b] memory_mb", 256, 512, "[tiers.a]"),
         ),
         (
             "[executor]\ndrain_s = 30",
-            "[shutdown] timeout_s: 30.0 is not more than [executor] drain_s = 30.0; a drain could not end in time",
+            ("[shutdown] timeout_s", 30.0, "[executor] drain_s"),
         ),
     ],
 )
 def test_refused_in_the_file(text, message):
-    assert error(text) == f"actors.toml: {message}"
+    assert error(text) == Mentions("actors.toml", message)
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"[log]\nlevel 'x'\n", "line 2: malformed TOML: Expected '=' after a key in a key/value pair"),
+        (b"[log]\nlevel 'x'\n", (2, "Expected '='")),
         (b"[log]\nlevel = [\n", "line 3: malformed TOML: Invalid value"),
-        (b"[log]\nlevel = 1\nlevel = 2", "line 3: malformed TOML: Cannot overwrite a value"),
+        (b"[log]\nlevel = 1\nlevel = 2", (3, "Cannot overwrite a value")),
         (b"[log]\nlevel = '\xff'", "line 2: not UTF-8"),
     ],
 )
@@ -235,40 +235,53 @@ def test_malformed_file_names_the_line(content, message):
     Path("actors.toml").write_bytes(content)
     with pytest.raises(ConfigError) as caught:
         load(None, {}, default_ok=True)
-    assert str(caught.value) == f"actors.toml: {message}"
+    assert str(caught.value) == Mentions("actors.toml", message)
 
 
 def test_unreadable_file():
-    with pytest.raises(ConfigError, match=r": cannot be read: Is a directory$"):
+    with raises(ConfigError, "Is a directory"):
         load(Path("/"), {}, default_ok=True)
 
 
 @pytest.mark.parametrize(
     ("env", "message"),
     [
-        ({"EXECUTOR__DRAIN_S": "abc"}, 'EXECUTOR__DRAIN_S: [executor] drain_s: expected a number, got "abc"'),
-        ({"EXECUTOR__DRAIN_S": ""}, 'EXECUTOR__DRAIN_S: [executor] drain_s: expected a number, got ""'),
-        ({"EXECUTOR__DRAIN": "1"}, "EXECUTOR__DRAIN: unknown setting; did you mean FOGACTORS_EXECUTOR__DRAIN_S?"),
-        ({"TIERS__LIHT__CPU": "1"}, "TIERS__LIHT__CPU: unknown setting; did you mean FOGACTORS_TIERS__LIGHT__CPU?"),
+        ({"EXECUTOR__DRAIN_S": "abc"}, ("FOGACTORS_EXECUTOR__DRAIN_S", "[executor] drain_s", "abc")),
+        ({"EXECUTOR__DRAIN_S": ""}, ("FOGACTORS_EXECUTOR__DRAIN_S", "[executor] drain_s", '""')),
+        ({"EXECUTOR__DRAIN": "1"}, ("FOGACTORS_EXECUTOR__DRAIN", "unknown", "FOGACTORS_EXECUTOR__DRAIN_S")),
+        ({"TIERS__LIHT__CPU": "1"}, ("FOGACTORS_TIERS__LIHT__CPU", "unknown", "FOGACTORS_TIERS__LIGHT__CPU")),
         (
             {"BUS__PUBLISH_TIMEOUT_S": "-1"},
-            'BUS__PUBLISH_TIMEOUT_S: [bus] publish_timeout_s: expected a number > 0 and <= 31536000, got "-1"',
+            ("FOGACTORS_BUS__PUBLISH_TIMEOUT_S", "[bus] publish_timeout_s", 0, 31536000, '"-1"'),
         ),
-        ({"BUS__URL_FILE": "absent"}, "BUS__URL_FILE: cannot read absent: No such file or directory"),
-        ({"BUS__URL_FILE": "a", "BUS__URL": "b"}, "BUS__URL_FILE: FOGACTORS_BUS__URL is set as well; set one of them"),
+        ({"BUS__URL_FILE": "absent"}, ("FOGACTORS_BUS__URL_FILE", "absent", "No such file or directory")),
+        ({"BUS__URL_FILE": "a", "BUS__URL": "b"}, ("FOGACTORS_BUS__URL_FILE", "FOGACTORS_BUS__URL")),
         (
             {"LOG__LEVEL_FILE": "actors.toml"},
-            "LOG__LEVEL_FILE: [log] level: expected one of debug, error, info, warning",
+            ("FOGACTORS_LOG__LEVEL_FILE", "[log] level", "debug", "error", "info", "warning"),
         ),
         (
             {"EXECUTOR__DRAIN_S": "40"},
-            "EXECUTOR__DRAIN_S: [shutdown] timeout_s: 30.0 is not more than [executor] drain_s = 40.0; "
-            "a drain could not end in time",
+            ("FOGACTORS_EXECUTOR__DRAIN_S", "[shutdown] timeout_s", 30.0, "[executor] drain_s", 40.0),
         ),
     ],
 )
 def test_refused_in_the_environment(env, message):
-    assert error("", {f"FOGACTORS_{name}": value for name, value in env.items()}) == f"FOGACTORS_{message}"
+    assert error("", {f"FOGACTORS_{name}": value for name, value in env.items()}) == Mentions(message)
+
+
+@pytest.mark.parametrize(
+    ("text", "env", "key", "source"),
+    [
+        ("[executor]\ndrain_s = 0", {}, "executor.drain_s", "actors.toml"),
+        ("[executor]\ndrain = 1", {}, "executor.drain", "actors.toml"),
+        ("", {"FOGACTORS_LOG__LEVEL": "loud"}, "log.level", "FOGACTORS_LOG__LEVEL"),
+        ("", {"FOGACTORS_LOG__LEVL": "info"}, "", "FOGACTORS_LOG__LEVL"),
+    ],
+)
+def test_error_has_key_and_source(text, env, key, source):
+    with raises(ConfigError, key=key, source=source):
+        read(text, env)
 
 
 # -- one URL for the broker and the store

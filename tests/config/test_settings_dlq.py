@@ -13,6 +13,7 @@ from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.wire.topology import DLQ_STREAM
+from tests.support.errors import Mentions
 
 
 @pytest.fixture(autouse=True)
@@ -48,31 +49,31 @@ def test_a_table_within_a_table_is_read_and_keeps_its_other_defaults(folder):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[dlq.faild]\nmax_replays = 1", "[dlq.faild]: unknown table; did you mean [dlq.failed]?"),
-        ("[dlq.failed]\nmax_replay = 1", "[dlq.failed] max_replay: unknown key; did you mean max_replays?"),
-        ("[dlq]\nretention = 1", "[dlq] retention: unknown key; did you mean retention_s?"),
-        ("[dlq]\nfailed = 1", "[dlq.failed]: expected a table, got 1"),
-        ("[dlq]\nretention_s = 0", "[dlq] retention_s: expected a whole number >= 1 and <= 31536000, got 0"),
+        ("[dlq.faild]\nmax_replays = 1", ("[dlq.faild]", "unknown", "[dlq.failed]")),
+        ("[dlq.failed]\nmax_replay = 1", ("[dlq.failed] max_replay", "unknown", "max_replays")),
+        ("[dlq]\nretention = 1", ("[dlq] retention", "unknown", "retention_s")),
+        ("[dlq]\nfailed = 1", ("[dlq.failed]", 1)),
+        ("[dlq]\nretention_s = 0", ("[dlq] retention_s", 1, 31536000, 0)),
         (
             "[dlq.failed]\nmax_replays = -1",
-            "[dlq.failed] max_replays: expected a whole number >= 0 and <= 1000, got -1",
+            ("[dlq.failed] max_replays", 0, 1000, -1),
         ),
         (
             "[dlq]\nretention_s = 60\n[dlq.expired]\nretention_s = 61",
-            "[dlq.expired] retention_s: 61.0 is more than [dlq] retention_s = 60; the stream drops them earlier",
+            ("[dlq.expired] retention_s", 61.0, "[dlq]", 60),
         ),
     ],
 )
 def test_refused(folder, text, message):
     with pytest.raises(ConfigError) as raised:
         read(folder, text)
-    assert str(raised.value) == f"actors.toml: {message}"
+    assert str(raised.value) == Mentions("actors.toml", message)
 
 
 def test_an_unknown_reason_in_the_environment():
     with pytest.raises(ConfigError) as raised:
         load(None, {"FOGACTORS_DLQ__FAILD__MAX_REPLAYS": "1"}, default_ok=True)
-    assert str(raised.value).endswith("unknown setting; did you mean FOGACTORS_DLQ__FAILED__MAX_REPLAYS?")
+    assert str(raised.value) == Mentions("unknown", "setting", "FOGACTORS_DLQ__FAILED__MAX_REPLAYS")
 
 
 @pytest.mark.asyncio

@@ -7,6 +7,7 @@ import pytest
 from fogactors.config.settings import load, with_tls
 from fogactors.config.tables import TlsSettings
 from fogactors.errors import ConfigError
+from tests.support.errors import Mentions
 
 ON = TlsSettings(enabled=True, ca_file="/run/ca.pem")
 BOTH = TlsSettings(enabled=True, ca_file="/run/my ca.pem", cert_file="/run/c.pem", key_file="/run/k.pem")
@@ -57,13 +58,13 @@ def test_the_switch_and_the_login_go_into_the_same_urls():
 @pytest.mark.parametrize(
     ("env", "said"),
     [
-        ({"CA_FILE": "none.pem"}, "FOGACTORS_TLS__CA_FILE: [tls] ca_file: there is no file none.pem"),
-        ({"CERT_FILE": "c.pem"}, "[tls] key_file: missing; a certificate and its key are given together"),
-        ({"KEY_FILE": "c.pem"}, "[tls] cert_file: missing; a certificate and its key are given together"),
+        ({"CA_FILE": "none.pem"}, ("FOGACTORS_TLS__CA_FILE", "[tls] ca_file", "none.pem")),
+        ({"CERT_FILE": "c.pem"}, "[tls] key_file"),
+        ({"KEY_FILE": "c.pem"}, "[tls] cert_file"),
     ],
 )
 def test_what_is_wrong_is_one_line(env, said):
     Path("c.pem").touch()
     with pytest.raises(ConfigError) as caught:
         load(None, REMOTE | {f"FOGACTORS_TLS__{key}": value for key, value in env.items()}, default_ok=True)
-    assert said in str(caught.value)
+    assert str(caught.value) == Mentions(said)

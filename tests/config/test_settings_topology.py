@@ -16,6 +16,7 @@ from fogactors.wire.access import permissions
 from fogactors.wire.definitions import definitions
 from fogactors.wire.topology import QueueFamily
 from fogactors.wire.work import declared_work
+from tests.support.errors import Mentions
 
 SAMPLE = Path(__file__).parents[2] / "actors.toml"
 SHOP = (
@@ -215,7 +216,7 @@ def test_a_variable_changes_a_limit():
     assert settings.source('queues."shop.orders".max_length') == name
     assert list(settings.provenance) == [key for key, _ in settings.items()]
     message = error(text, QUEUES__SHOP_ORDERS__MAX_LENGTH="-1")
-    assert message == f'{name}: [queues."shop.orders"] max_length: expected a whole number >= 0, got "-1"'
+    assert message == Mentions(name, '[queues."shop.orders"] max_length', 0, '"-1"')
 
 
 def test_users_may_use_what_lets_them():
@@ -243,147 +244,142 @@ Q = f"{SHOP}[queues.q]\n"
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (f"{Q}max_lenght = 1", "[queues.q] max_lenght: unknown key; did you mean max_length?"),
-        (f"{Q}message_ttl = 1", "[queues.q] message_ttl: unknown key; did you mean message_ttl_s?"),
+        (f"{Q}max_lenght = 1", ("[queues.q] max_lenght", "unknown", "max_length")),
+        (f"{Q}message_ttl = 1", ("[queues.q] message_ttl", "unknown", "message_ttl_s")),
         (
             f"{Q}message_ttl_s = 2_592_000_000",
-            "[queues.q] message_ttl_s: expected a number >= 0 and <= 31536000, got 2592000000",
+            ("[queues.q] message_ttl_s", 0, 31536000, 2592000000),
         ),
         (
             f"{Q}overflow = 'drop-tail'",
-            '[queues.q] overflow: expected one of drop-head, reject-publish, got "drop-tail"',
+            ("[queues.q] overflow", "drop-head", "reject-publish", "drop-tail"),
         ),
-        (f"{Q}type = 'classic'", '[queues.q] type: expected one of quorum, stream, got "classic"'),
-        ("[exchanges.x]\n", "[exchanges.x] type: missing; each table of [exchanges] states type"),
-        ("[exchanges.x]\ntype = 'headers'", '[exchanges.x] type: expected one of direct, fanout, topic, got "headers"'),
+        (f"{Q}type = 'classic'", ("[queues.q] type", "quorum", "stream", "classic")),
+        ("[exchanges.x]\n", "[exchanges.x] type"),
+        ("[exchanges.x]\ntype = 'headers'", ("[exchanges.x] type", "direct", "fanout", "topic", "headers")),
         (
             "[queues.'a b']\n",
-            '[queues]: "a b" is no name; expected at most 127 letters, digits and . _ : -',
+            ("[queues]", '"a b"', 127),
         ),
         (
             f"{Q}bindings = ['shop.event a']",
-            '[queues.q] bindings: "shop.event a": there is no exchange "shop.event"; did you mean shop.events?',
+            ("[queues.q] bindings", '"shop.event a"', "shop.events"),
         ),
         (
             f"{Q}bindings = ['nowhere a']",
-            '[queues.q] bindings: "nowhere a": there is no exchange "nowhere"; declare it in [exchanges]',
+            ("[queues.q] bindings", '"nowhere a"', "[exchanges]"),
         ),
-        (f"{Q}bindings = ['all x']", '[queues.q] bindings: "all x": all is a fanout exchange, which has no keys'),
+        (f"{Q}bindings = ['all x']", ("[queues.q] bindings", '"all x"', "fanout")),
         (
             f"{Q}bindings = ['shop.events']",
-            '[queues.q] bindings: "shop.events": expected "<exchange> <key>", because shop.events is a topic exchange',
+            ("[queues.q] bindings", '"shop.events"', "<key>", "topic"),
         ),
         (
             f"{Q}bindings = ['shop.tasks a.*']",
-            '[queues.q] bindings: "shop.tasks a.*": shop.tasks is a direct exchange, which takes * and # literally',
+            ("[queues.q] bindings", '"shop.tasks a.*"', "direct"),
         ),
         (
             f"{Q}bindings = ['shop.events a.b*']",
-            '[queues.q] bindings: "shop.events a.b*": * and # stand for whole words, between dots',
+            ("[queues.q] bindings", '"shop.events a.b*"', "#"),
         ),
         (
             f"{Q}dead_letter_exchange = 'dxl'",
-            '[queues.q] dead_letter_exchange: there is no exchange "dxl"; did you mean dlx?',
+            ("[queues.q] dead_letter_exchange", "dxl", "dlx"),
         ),
-        (f"{Q}dead_letter_key = 'k'", "[queues.q] dead_letter_key: there is no dead_letter_exchange beside it"),
+        (f"{Q}dead_letter_key = 'k'", ("[queues.q] dead_letter_key", "dead_letter_exchange")),
         (
             f"{Q}dead_letter_exchange = 'dlx'\ndead_letter_strategy = 'at-least-once'\nmax_length = 1",
-            '[queues.q] dead_letter_strategy: at-least-once needs overflow = "reject-publish": '
-            "else the broker falls back to at-most-once silently",
+            ("[queues.q] dead_letter_strategy", "at-least-once", "reject-publish", "at-most-once"),
         ),
         (
             f"{Q}dead_letter_strategy = 'at-least-once'",
-            "[queues.q] dead_letter_strategy: there is no dead_letter_exchange beside it",
+            ("[queues.q] dead_letter_strategy", "dead_letter_exchange"),
         ),
         (
             f"{Q}delivery_limit = 3",
-            "[queues.q] delivery_limit: without a dead_letter_exchange, messages over it are discarded silently",
+            ("[queues.q] delivery_limit", "dead_letter_exchange"),
         ),
-        (f"{Q}overflow = 'drop-head'", "[queues.q] overflow: there is no max_length beside it"),
+        (f"{Q}overflow = 'drop-head'", ("[queues.q] overflow", "max_length")),
         (
             f"{Q}type = 'stream'\nmax_length = 1",
-            "[queues.q] max_length: a stream has only max_age_s; leave this out, or make it a quorum queue",
+            ("[queues.q] max_length", "max_age_s"),
         ),
         (
             f"{Q}priority = 'bands'\nmessage_ttl_s = 1",
-            "[queues.q] message_ttl_s: a queue with priority has its own limits; set only max_length",
+            ("[queues.q] message_ttl_s", "max_length"),
         ),
         (
             f"{Q}priority = 'bands'\nbindings = ['shop.tasks other']",
-            '[queues.q] bindings: a queue with priority has one binding, "<direct exchange> q"',
+            ("[queues.q] bindings", "<direct exchange> q"),
         ),
         (
             f"{Q}priority = 'bands'\nbindings = ['shop.events q']",
-            '[queues.q] bindings: "shop.events q": shop.events is a topic exchange; '
-            "a queue of tasks needs a direct one",
+            ("[queues.q] bindings", '"shop.events q"', "topic", "direct"),
         ),
         (
             f"{Q}priority = 'bands'\n[queues.'q.low']\n",
-            "[queues.q] priority: it makes a queue q.low, which is declared as well; rename that",
+            ("[queues.q] priority", "q.low"),
         ),
         (
             f"{Q}priority = 'bands'\n[queues.'retry.q']\nbindings = ['dlx task.#']\nmessage_ttl_s = 5\nretry_to = 'q'",
-            "[queues.q] priority: its dead letters come back to it (q -> retry.q -> q), and the broker "
-            "silently drops messages in such a cycle, unless a consumer has rejected them",
+            ("[queues.q] priority", "q -> retry.q -> q"),
         ),
-        (f"{Q}max_age_s = 1", "[queues.q] max_age_s: only a stream has it; a quorum queue has message_ttl_s"),
+        (f"{Q}max_age_s = 1", ("[queues.q] max_age_s", "message_ttl_s")),
         (
             f"{Q}retry_to = 'gone'\nmessage_ttl_s = 1",
-            '[queues.q] retry_to: there is no quorum queue [queues."gone"] that could take it',
+            ("[queues.q] retry_to", '[queues."gone"]'),
         ),
         (
             f"{Q}[queues.r]\nretry_to = 'q'",
-            "[queues.r] message_ttl_s: missing: with retry_to it says how long a message waits here",
+            ("[queues.r] message_ttl_s", "retry_to"),
         ),
         (
             f"{Q}[queues.r]\nretry_to = 'q'\nmessage_ttl_s = 1\nmax_length = 1\noverflow = 'drop-head'",
-            "[queues.r] overflow: a queue with retry_to sends each message there after its time; leave this out",
+            ("[queues.r] overflow", "retry_to"),
         ),
-        ("[queues.dlq]\n", "[queues] dlq: that is one of the system's own queues; take another name"),
+        ("[queues.dlq]\n", "[queues] dlq"),
         (
             '[queues."tasks.mine"]\n',
-            '[queues."tasks.mine"]: names that begin with tasks. are the system\'s own; take another name',
+            '[queues."tasks.mine"]',
         ),
         (
             '[queues."rpc.math"]\n',
-            '[queues."rpc.math"]: names that begin with rpc. are the system\'s own; take another name',
+            ('[queues."rpc.math"]', "rpc"),
         ),
         (
             "[exchanges.dlx]\ntype = 'fanout'",
-            "[exchanges.dlx] type: fanout is not what the system's own exchange dlx is, topic; take another name",
+            ("[exchanges.dlx] type", "fanout", "dlx", "topic"),
         ),
         (
             '[exchanges."amq.mine"]\ntype = "topic"',
-            '[exchanges."amq.mine"]: names that begin with amq. are the broker\'s own',
+            '[exchanges."amq.mine"]',
         ),
         (
             '[policies."events."]\nmax_length = 1',
-            '[policies."events."]: the system has a policy for all of these; name fewer queues',
+            '[policies."events."]',
         ),
         (
             "".join(f"[policies.{'a' * many}]\nmax_length = 1\n" for many in (1, 2, 3, 4)),
-            "[policies] aaaa: 3 other policies have prefixes of its name, more than 2",
+            ("[policies] aaaa", 3, 2),
         ),
         (
             '[queues."a.b"]\n[queues.a_b]\n',
-            '[queues."a.b"]: another name has the same variables, FOGACTORS_QUEUES__A_B__...; rename one',
+            ('[queues."a.b"]', "FOGACTORS_QUEUES__A_B__"),
         ),
-        (f"{Q}readers = ['nobody']", "[queues.q] readers: there is no [users.nobody]; there are admin, operator, "),
+        (f"{Q}readers = ['nobody']", ("[queues.q] readers", "[users.nobody]", "admin", "operator")),
         (
             f"{SHOP}publishers = ['nobody']",
-            "[exchanges.all] publishers: there is no [users.nobody]; there are admin, operator, ",
+            ("[exchanges.all] publishers", "[users.nobody]", "admin", "operator"),
         ),
         (
             f"{Q}bindings = ['shop.events #']\ndead_letter_exchange = 'dlx'\ndelivery_limit = 3\n"
             "[queues.'retry.q']\nbindings = ['dlx #']\nmessage_ttl_s = 5\nretry_to = 'q'",
-            "[queues.q] dead_letter_exchange: its dead letters come back to it (q -> retry.q -> q), and the broker "
-            "silently drops messages in such a cycle, unless a consumer has rejected them",
+            ("[queues.q] dead_letter_exchange", "q -> retry.q -> q"),
         ),
     ],
 )
 def test_refused(text, message):
-    found = error(text)
-    assert found.startswith(message) if message.endswith(", ") else found == message
+    assert error(text) == Mentions(message)
 
 
 def test_the_systems_own_exchange_may_be_named_as_it_is():

@@ -8,6 +8,7 @@ from fogactors.config.settings import Settings, load, users_of
 from fogactors.config.tables import DEFAULT_USERS
 from fogactors.errors import ConfigError
 from fogactors.wire.access import User
+from tests.support.errors import Mentions
 
 REMOTE = '[bus]\nurl = "amqp://a,b:5673/%2Ffog"\nmanagement_url = "http://a:15672"\n[store]\nurl = "redis://r:6379/0"\n'
 
@@ -48,7 +49,7 @@ def test_a_file_that_names_users_names_all_and_leaves_out_what_has_a_default():
     settings = read('[users.me]\nroles = ["admin"]\n')
     [me] = settings.users
     assert (me.name, me.roles, me.tiers, me.login, me.password) == ("me", ("admin",), (), "", "")
-    assert error("[users.me]\n") == "actors.toml: [users.me] roles: missing; each table of [users] states roles"
+    assert error("[users.me]\n") == Mentions("actors.toml", "[users.me] roles")
 
 
 def test_the_user_of_the_node_goes_into_urls_that_name_nobody():
@@ -71,27 +72,27 @@ def test_a_url_that_names_somebody_keeps_it_and_so_does_one_that_needs_nobody():
         (
             REMOTE,
             {"NODE__USER": "worker9"},
-            "FOGACTORS_NODE__USER: [node] user: there is no [users.worker9]; there are",
+            ("FOGACTORS_NODE__USER", "[node] user", "[users.worker9]"),
         ),
-        (REMOTE, {"NODE__USER": "worker1"}, "[users.worker1] password: missing, and [node] user names it"),
-        ('[users.a]\nroles = ["boss"]\n', {}, "[users.a] roles: there is no role 'boss'; there are tier-executor, "),
-        ("[users.a]\nroles = []\n", {}, "[users.a] roles: expected at least one of tier-executor, "),
+        (REMOTE, {"NODE__USER": "worker1"}, ("[users.worker1] password", "[node] user")),
+        ('[users.a]\nroles = ["boss"]\n', {}, ("[users.a] roles", "boss", "tier-executor")),
+        ("[users.a]\nroles = []\n", {}, ("[users.a] roles", "tier-executor")),
         (
             '[users.a]\nroles = ["tier-executor"]\ntiers = ["huge"]\npassword = "x"\n',
             {},
-            "[users.a] tiers: there is no tier 'huge'; [tiers] has light, medium, heavy",
+            ("[users.a] tiers", "huge", "[tiers]", "light", "medium", "heavy"),
         ),
-        ("", {"USERS__ADMIN__LOGIN": "a b"}, "[users.admin] login: expected at most 63 letters, digits, - and _"),
+        ("", {"USERS__ADMIN__LOGIN": "a b"}, ("[users.admin] login", 63)),
         (
             "",
             {"USERS__REAPER__LOGIN": "admin", "USERS__REAPER__PASSWORD": "x", "USERS__ADMIN__PASSWORD": "x"},
-            "[users.reaper] login: 'admin' is that of [users.admin] as well",
+            ("[users.reaper] login", "admin", "[users.admin]"),
         ),
         ("[users.a]\nroles = ['admin']\npassword = 17\n", {}, "[users.a] password: expected text"),
     ],
 )
 def test_what_is_wrong_is_one_line(text, env, said):
-    assert said in error(text, **env)
+    assert error(text, **env) == Mentions(said)
     assert "17" not in error(text, **env)
 
 

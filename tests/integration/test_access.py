@@ -306,7 +306,7 @@ async def test_a_task_queue_is_worked_on_by_one_user_for_another_and_each_may_do
 
     ask = TaskQueue(walled.amqp_url("asker"), name, store=walled.redis.url_of("asker"))
     work = TaskQueue(walled.amqp_url("worker"), name, store=walled.redis.url_of("worker"))
-    with pytest.raises(TopologyMismatch, match=r"is missing.*may not create it; start a worker first"):
+    with raises(TopologyMismatch, "worker"):
         async with ask:
             raise AssertionError
     async with work as worker, ask as asker:

@@ -6,7 +6,6 @@ import json
 import os
 import shlex
 from collections.abc import Awaitable, Callable, Iterator
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,20 +16,21 @@ import redis
 from tests.integration.fog import DEADLINE_S, Fog
 from tests.integration.own import Own
 from tests.services import ServiceUnavailable, skip_or_fail
+from tests.support.errors import Mentions
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 
 class Fault(NamedTuple):
-    """How to plant a fault, what `doctor` says of it (`*`: any text), and how its cure begins."""
+    """How to plant a fault, the code and data of its finding, and what the fix must mention."""
 
     plant: Callable[[Site], Awaitable[object]]
-    finding: str
+    finding: object
     cure: str
 
     def cure_in(self, findings: dict[str, str]) -> str:
         """Return the whole cure that the findings name for this fault; empty if they do not have it."""
-        return next((todo for what, todo in findings.items() if fnmatchcase(what, self.finding)), "")
+        return next((todo for what, todo in findings.items() if what == Mentions(self.finding)), "")
 
 
 # The faults of one list are planted together. Faults that hide each other are in different lists.
@@ -39,54 +39,54 @@ CURED_BY_A_COMMAND = (
     [
         Fault(
             lambda site: site.type("redis-cli CONFIG SET maxmemory-policy allkeys-lru"),
-            "Redis may throw data away *: maxmemory-policy is allkeys-lru",
+            ("store_eviction", "allkeys-lru"),
             "redis-cli CONFIG SET maxmemory-policy noeviction",
         ),
         Fault(
             lambda site: site.type("redis-cli CONFIG SET appendfsync everysec"),
-            "Redis answers before its data is on disk: appendfsync is everysec",
+            ("store_fsync", "everysec"),
             "redis-cli CONFIG SET appendfsync always",
         ),
         Fault(
             lambda site: site.change_policy("fog.tasks.normal", {"consumer-timeout": 60_000}),
-            "the broker waits 60 s for a task, *",
+            ("consumer_timeout", 60),
             "fogactors topology apply",
         ),
         Fault(
             lambda site: site.api("DELETE", "exchanges/%2Ffog/retry.4"),
-            "*: exchange retry.4: wanted fanout, found none",
+            ("topology_mismatch", "retry.4", "fanout"),
             "fogactors topology apply",
         ),
         Fault(
             lambda site: site.shorten("tasks.normal", by="operator-policies/%2Ffog/small"),
-            "an operator policy *: max-length in force for queue tasks.normal: wanted 10000, found 2",
+            ("operator_policy", "max-length", "tasks.normal", 10000, 2),
             "rabbitmqctl clear_operator_policy -p /fog small",
         ),
         Fault(
             lambda site: site.shorten("tasks.low_priority", by="policies/%2Ffog/theirs"),
-            "*: policy in force for queue tasks.low_priority: *, found theirs",
+            ("topology_mismatch", "tasks.low_priority", "theirs"),
             "rabbitmqctl clear_policy -p /fog theirs",
         ),
         Fault(
             lambda site: site.own.broker.add_user("submitter", configure=".*", read=".*"),
-            "the broker's user submitter has other permissions *: write",
+            ("missing_permission", "submitter", "write"),
             "rabbitmqctl set_permissions -p /fog submitter",
         ),
         Fault(
             lambda site: site.api("PUT", "users/reaper", password="without-a-virtual-host", tags=""),
-            "the broker's user reaper has other permissions *: configure, write, read",
+            ("missing_permission", "reaper", "configure", "write", "read"),
             "rabbitmqctl set_permissions -p /fog reaper",
         ),
     ],
     [
         Fault(
             lambda site: site.type("redis-cli CONFIG SET appendonly no"),
-            "Redis does not write its data to disk: appendonly is no",
+            "store_not_persistent",
             "redis-cli CONFIG SET appendonly yes",
         ),
         Fault(
             lambda site: site.change_policy("fog.tasks.normal", {"overflow": "drop-head"}),
-            "*: policy fog.tasks.normal overflow: wanted reject-publish, found drop-head",
+            ("topology_mismatch", "fog.tasks.normal", "reject-publish", "drop-head"),
             "fogactors topology apply",
         ),
     ],
@@ -94,68 +94,68 @@ CURED_BY_A_COMMAND = (
 
 CURED_BY_A_PERSON = (
     [
-        Fault(lambda site: site.reaper.stop(), "no dlq-reaper runs", "fogactors run dlq-reaper"),
+        Fault(lambda site: site.reaper.stop(), "no_reaper", "fogactors run dlq-reaper"),
         Fault(
             lambda site: site.publish("tasks.normal.heavy"),
-            "tasks.normal.heavy: 1 message waits, and nobody takes it",
+            ("no_worker", "tasks.normal.heavy", 1),
             "fogactors run tier-executor --tier heavy",
         ),
         Fault(
             lambda site: site.publish("results.pending"),
-            "1 result waits in results.pending",
+            ("results_pending", 1),
             "fogactors run dlq-reaper",
         ),
         Fault(
             lambda site: site.fill("tasks.normal"),
-            "tasks.normal is full: 2 of 2 messages",
+            ("queue_full", "tasks.normal", 2),
             "fogactors run tier-executor --tier light",
         ),
         Fault(
             lambda site: site.start_node("edge7", clock="+1h"),
-            "the clock of edge7 is 3* s ahead of the store's",
+            ("clock_skew", "edge7", "ahead"),
             "timedatectl set-ntp true",
         ),
         Fault(
             lambda site: site.api("POST", "bindings/%2Ffog/e/events.topic/q/tasks.normal", routing_key="#"),
-            "*: binding of tasks.normal to events.topic: wanted none, found '#'",
-            "messages come by it as well: unbind it",
+            ("topology_mismatch", "tasks.normal", "events.topic", "'#'"),
+            "unbind",
         ),
         Fault(
             lambda site: site.make_classic("tasks.high_priority"),
-            "*: queue tasks.high_priority: wanted quorum, found classic",
-            "the broker refuses to change it (PRECONDITION_FAILED): empty and delete it",
+            ("topology_mismatch", "tasks.high_priority", "quorum", "classic"),
+            "PRECONDITION_FAILED",
         ),
         Fault(
             lambda site: site.type("rabbitmqctl set_vm_memory_high_watermark 0"),
-            "* is short of memory",
+            ("broker_alarm", "memory"),
             "rabbitmq-diagnostics -n",
         ),
-        Fault(lambda site: site.type("rabbitmqctl set_disk_free_limit 1000000GB"), "* is short of disk", "df -h /"),
+        Fault(lambda site: site.type("rabbitmqctl set_disk_free_limit 1000000GB"), ("broker_alarm", "disk"), "df -h /"),
     ],
     [
         Fault(
             lambda site: site.api("DELETE", "queues/%2Ffog/dlq"),
-            "the broker has no queue dlq",
+            "no_topology",
             "fogactors topology apply",
         ),
         Fault(
             lambda site: site.type("redis-cli CONFIG SET maxmemory 1"),
-            "the store at * is full",
+            "store_full",
             "redis-cli CONFIG SET maxmemory",
         ),
     ],
     [
         Fault(
             lambda site: site.type("redis-cli REPLICAOF 127.0.0.1 1"),
-            "the store at * is a replica",
-            "let [store] url lead to the master",
+            "store_is_replica",
+            "[store] url",
         ),
     ],
     [
-        Fault(lambda site: site.own.redis.kill9(), "Redis at * refused the connection *", "redis-cli ping"),
+        Fault(lambda site: site.own.redis.kill9(), "store_unavailable", "redis-cli ping"),
         Fault(
             lambda site: site.own.broker.kill9(),
-            "the broker * cannot be reached: *",
+            "broker_unavailable",
             "rabbitmq-diagnostics check_running",
         ),
     ],
@@ -180,7 +180,7 @@ async def test_doctor_finds_priority_levels_on_a_broker_that_has_none(fog: Fog):
     (fog.folder / "actors.toml").write_text('[queues.jobs]\npriority = "levels"\n')
     is_old = fog.services.api("GET", "/overview")["rabbitmq_version"].startswith("4.0.")
     cures = (await doctor(fog)).values()
-    assert ('install RabbitMQ 4.3, or set priority = "bands"' in cures) == is_old
+    assert (Mentions(4.3, 'priority = "bands"') in cures) == is_old
 
 
 @pytest.fixture
@@ -209,7 +209,7 @@ async def test_doctor_finds_a_container_smaller_than_its_largest_tier(small_cont
 
 async def test_doctor_names_what_it_cannot_check(fog: Fog):
     done = await fog.run("doctor", BUS__MANAGEMENT_URL="http://nobody:x@127.0.0.1:1")
-    assert "\nnot checked: topology: the management API at http://127.0.0.1:1 " in done.out
+    assert done.out == Mentions("topology", "http://127.0.0.1:1")
 
 
 # -- the installation
@@ -219,7 +219,7 @@ async def doctor(fog: Fog, via: tuple[str, ...] = ()) -> dict[str, str]:
     """Run the command, and return its findings with their cures."""
     done = await fog.run("doctor", "--json", via=via)
     assert done.err == ""
-    findings = {problem["what"]: problem["todo"] for problem in json.loads(done.out)["problems"]}
+    findings = {f"{problem['code']} {problem['what']}": problem["todo"] for problem in json.loads(done.out)["problems"]}
     assert done.code == (1 if findings else 0)
     return findings
 
@@ -260,7 +260,7 @@ class Site:
         for fault in faults:
             assert not fault.cure_in(self.findings), f"found before it was planted: {fault.finding}"
             await fault.plant(self)
-        await self.examine(until=lambda: all(each.cure_in(self.findings).startswith(each.cure) for each in faults))
+        await self.examine(until=lambda: all(each.cure_in(self.findings) == Mentions(each.cure) for each in faults))
         return {fault.cure_in(self.findings) for fault in faults}
 
     async def type(self, line: str) -> None:

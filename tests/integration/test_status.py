@@ -43,29 +43,29 @@ def alone(own: Own, tmp_path) -> Iterator[Fog]:
 async def found(services: Services) -> list[str]:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
     snapshot = await read_status(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
-    return [problem.what for problem in problems_of(snapshot)]
+    return [f"{problem.code} {problem.what}" for problem in problems_of(snapshot)]
 
 
-async def see(services: Services, text: str, *, ends: bool = False) -> None:
+async def see(services: Services, data: object, *, ends: bool = False) -> None:
     """Wait for a problem, or for its end: what the management API tells is some seconds old."""
 
     async def is_seen() -> bool:
         await anyio.sleep(0.2)
-        return any(text in line for line in await found(services)) != ends
+        return (Mentions(data) in await found(services)) != ends
 
-    await eventually(is_seen, f"{'the end of ' if ends else ''}{text!r}")
+    await eventually(is_seen, f"{'the end of ' if ends else ''}{data!r}")
 
 
 async def test_all_is_well_once_a_reaper_runs(alone):
-    await see(alone.services, "no dlq-reaper runs")
+    await see(alone.services, "no_reaper")
     ill = await alone.run("status")
     assert (ill.code, ill.err) == (1, "")
-    assert ill.out.startswith("1 problem\n\nno dlq-reaper runs\n")
+    assert "fogactors run dlq-reaper" in ill.out
     await alone.role("dlq-reaper")
-    await see(alone.services, "no dlq-reaper runs", ends=True)
+    await see(alone.services, "no_reaper", ends=True)
     well = await alone.run("status")
     assert (well.code, well.err) == (0, "")
-    assert well.out.startswith("all is well\n\nbroker   RabbitMQ 4.")
+    assert "RabbitMQ 4." in well.out
     assert "dlq-reaper" in well.out
 
 
@@ -78,9 +78,9 @@ async def test_tasks_without_a_worker_are_a_problem(fog):
         done = await fog.run("status", "--json")
         answer = json.loads(done.out)
         assert (done.code, answer["ok"]) == (1, False)
-        commands = {problem["what"]: problem["todo"] for problem in answer["problems"]}
-        command = commands.get("tasks.normal.heavy: 1 message waits, and nobody takes it")
-        return command == "fogactors run tier-executor --tier heavy --import MODULE"
+        problems = [(each["code"], each["what"], each["todo"]) for each in answer["problems"]]
+        command = "fogactors run tier-executor --tier heavy --import MODULE"
+        return ("no_worker", Mentions("tasks.normal.heavy", 1), command) in problems
 
     await eventually(
         names_the_command, "the problem and its command"
@@ -94,7 +94,7 @@ async def test_a_full_queue_is_a_problem(alone):
     async with connected(alone.services) as bus:
         for _ in range(2):
             await bus.publish(TASKS, "normal", Message(b"{}"))
-        await see(alone.services, "tasks.normal is full: 2 of 2 messages")
+        await see(alone.services, ("queue_full", "tasks.normal", 2))
         await bus.purge("tasks.normal")
     alone.services.api("DELETE", f"/operator-policies/{vhost}/small")
 
@@ -102,14 +102,14 @@ async def test_a_full_queue_is_a_problem(alone):
 async def test_results_that_the_store_did_not_take_are_a_problem(alone):
     async with connected(alone.services) as bus:
         await bus.publish(RESULTS, RESULTS_PENDING, Message(b"{}"))
-        await see(alone.services, "1 result waits in results.pending")
+        await see(alone.services, ("results_pending", 1))
         await bus.purge(RESULTS_PENDING)
 
 
 async def test_a_memory_alarm_is_a_problem(own):
     await own.broker.ctl("set_vm_memory_high_watermark", "0")
     try:
-        await see(own.services, "is short of memory")
+        await see(own.services, ("broker_alarm", "memory"))
     finally:
         await own.broker.ctl("set_vm_memory_high_watermark", "0.6")
 
@@ -119,14 +119,14 @@ async def test_a_wrong_clock_is_a_problem(own):
         beat = Heartbeat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
         writer = store.beat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 60.0)
-        await see(own.services, "the clock of edge7 is 3600 s ahead of the store's")
+        await see(own.services, ("clock_skew", "edge7", 3600, "ahead"))
         await anyio.to_thread.run_sync(writer.withdraw, beat)
         writer.close()
 
 
 @pytest.mark.parametrize(
     ("setting", "value", "normal", "text"),
-    [("maxmemory", "1mb", "0", "is full"), ("min-replicas-to-write", "1", "0", "the store takes no writes")],
+    [("maxmemory", "1mb", "0", "store_full"), ("min-replicas-to-write", "1", "0", "store_unwritable")],
 )
 async def test_a_store_that_takes_no_writes_is_a_problem(own, setting, value, normal, text):
     with redis.Redis.from_url(own.services.redis_url) as client:
@@ -138,13 +138,13 @@ async def test_a_store_that_takes_no_writes_is_a_problem(own, setting, value, no
 async def test_a_store_that_is_a_replica_is_a_problem(own):
     with redis.Redis.from_url(own.services.redis_url) as client:
         client.execute_command("REPLICAOF", "127.0.0.1", "1")
-        await see(own.services, "is a replica")
+        await see(own.services, "store_is_replica")
         client.execute_command("REPLICAOF", "NO", "ONE")
 
 
 async def test_services_that_are_down_are_told_one_by_one(own):
     await own.redis.kill9()
-    await see(own.services, "refused the connection ([store] url)")
+    await see(own.services, "store_unavailable")
     await own.broker.kill9()
     broker, redis = await found(own.services)
     assert broker == Mentions("[bus] url")

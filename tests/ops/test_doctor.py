@@ -9,6 +9,7 @@ from fogactors.bus.management import Difference
 from fogactors.config.settings import load
 from fogactors.ops.doctor import Installation, findings_of
 from tests.ops.test_problems import WELL
+from tests.support.errors import Mentions
 
 SETTINGS = load(None, {"FOGACTORS_BUS__URL": "amqp://a/%2Ffog", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
 GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", append_only=True, sync="always"))
@@ -17,7 +18,7 @@ GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", append_onl
 def told(**changed) -> list[str]:
     """Return what was found, and what to do about it."""
     setup = replace(Installation(settings=SETTINGS, snapshot=GOOD), **changed)
-    return [f"{finding.what} > {finding.todo}" for finding in findings_of(setup)]
+    return [f"{finding.code} {finding.what} > {finding.todo}" for finding in findings_of(setup)]
 
 
 def with_store(**changed) -> list[str]:
@@ -30,7 +31,7 @@ def test_good_settings_have_no_finding():
 
 def test_a_history_that_could_fill_redis_is_a_finding():
     [line] = with_store(max_mb=100.0)
-    assert "> set [history] max_mb = 50" in line
+    assert line == Mentions("history_too_large", "[history] max_mb = 50")
 
 
 def test_what_is_unknown_is_no_finding():
@@ -68,9 +69,7 @@ def test_priority_levels_need_a_newer_broker(tmp_path):
 
 def test_a_broker_that_takes_tasks_back_too_early_is_told_with_both_times():
     [line] = told(differences=(Difference("policy fog.tasks.normal consumer-timeout", "1800000", "900000"),))
-    assert line == (
-        "the broker waits 900 s for a task, and [bus] consumer_timeout_s is 1800 > fogactors topology apply"
-    )
+    assert line == (Mentions("consumer_timeout", 900, "[bus] consumer_timeout_s", 1800, "fogactors topology apply"))
 
 
 def test_an_operator_policy_is_told_apart_from_other_differences():
@@ -78,8 +77,8 @@ def test_an_operator_policy_is_told_apart_from_other_differences():
     ours = Difference("queue b", "quorum", "none")
     found = told(differences=(ours, theirs))
     assert [line.partition(":")[0] for line in found] == [
-        "an operator policy changes 1 limit of our queues",
-        "1 difference between the settings and the broker",
+        Mentions("operator_policy", 1),
+        Mentions("topology_mismatch", 1),
     ]
 
 
@@ -87,7 +86,7 @@ def test_a_user_with_too_few_permissions_is_told_with_the_command():
     everything = {"configure": ".*", "write": ".*", "read": ".*"}
     rights = ({"user": "submitter", **everything, "write": "^$"}, {"user": "reaper", **everything})
     [line] = told(rights=rights)
-    assert line.startswith("the broker's user submitter has other permissions than [users] says: write > ")
+    assert line == Mentions("missing_permission", "submitter", "write")
     assert " > rabbitmqctl set_permissions -p /fog submitter '^(ctl" in line
 
 
