@@ -121,7 +121,7 @@ class Journal:
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._connection = connection
-        self._path = path
+        self._reader = sqlite3.connect(path)
         self._loop = asyncio.get_running_loop()
         self._changes: _Changes | None = None
         self._last: asyncio.Future[str] = self._loop.create_future()
@@ -162,6 +162,7 @@ class Journal:
                 journal._inbox.put(None)
                 with anyio.CancelScope(shield=True):
                     await anyio.to_thread.run_sync(thread.join, CLOSE_S)
+                journal._reader.close()
                 connection.close()
 
     def _read(self) -> None:
@@ -257,17 +258,9 @@ class Journal:
         """Return the position and the bytes of each chunk, while the program starts."""
         return self._connection.execute("SELECT position, length(chunk) FROM history ORDER BY position").fetchall()
 
-    async def read_chunks(self, after: int, count: int) -> list[tuple[int, bytes]]:
-        """Return the next chunks behind a position, with their positions."""
-
-        def read() -> list[tuple[int, bytes]]:
-            # A connection of its own, so that no commit waits for a reader.
-            with closing(sqlite3.connect(self._path)) as reader:
-                query = "SELECT position, chunk FROM history WHERE position > ? ORDER BY position LIMIT ?"
-                return reader.execute(query, (after, count)).fetchall()
-
-        await self.saved()
-        return await anyio.to_thread.run_sync(read)
+    def read_chunk(self, position: int) -> bytes:
+        """Return a saved chunk. This blocks for one indexed read, but does not wait for a commit in progress."""
+        return self._reader.execute("SELECT chunk FROM history WHERE position = ?", (position,)).fetchall()[0][0]
 
     # -- the thread
 

@@ -12,7 +12,7 @@ import math
 import os
 import socket
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from ssl import SSLContext
 from typing import Final, cast
@@ -32,6 +32,8 @@ ACCEPT_BATCH: Final = 16
 
 ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
 """A factory for a connection's protocol. The protocol invokes the given callback once its client has logged in."""
+Alternatives = Mapping[bytes, ProtocolFactory]
+"""Further protocols on the same port, by the first byte that their clients send."""
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -51,6 +53,7 @@ async def accepting(
     *,
     max_bytes: int,
     ssl: SSLContext | None = None,
+    alternatives: Alternatives | None = None,
     max_pending: int = MAX_PENDING,
     timings: Timings = DEFAULT_TIMINGS,
 ) -> AsyncGenerator[None]:
@@ -61,10 +64,11 @@ async def accepting(
         factory: creates the protocol of each connection.
         max_bytes: the maximum number of bytes that a protocol receives before the login. Further input is deferred.
         ssl: enables TLS.
+        alternatives: the protocols that replace the default one, depending on a connection's first byte.
         max_pending: the maximum number of unauthenticated connections.
         timings: the login timeout and grace period.
     """
-    listener = _Listener(factory, max_bytes, ssl, max_pending, timings)
+    listener = _Listener(factory, alternatives or {}, max_bytes, ssl, max_pending, timings)
     task = asyncio.create_task(listener.run(sock))  # A task group would wrap the exceptions of the block.
     try:
         yield
@@ -86,11 +90,18 @@ class _Listener:
     """The accept loop. `pending` maps connections to the time and the wait count at their arrival, oldest first."""
 
     def __init__(
-        self, factory: ProtocolFactory, max_bytes: int, ssl: SSLContext | None, max_pending: int, timings: Timings
+        self,
+        factory: ProtocolFactory,
+        alternatives: Alternatives,
+        max_bytes: int,
+        ssl: SSLContext | None,
+        max_pending: int,
+        timings: Timings,
     ) -> None:
         self.timings = timings
         self.loop = asyncio.get_running_loop()
         self.factory = factory
+        self.alternatives = alternatives
         self.max_bytes = max_bytes
         self.ssl = ssl
         self.pending: dict[_Connection, tuple[float, int]] = {}
@@ -178,8 +189,16 @@ class _Connection(asyncio.Protocol):
             self._transport.resume_reading()
             self._protocol.data_received(excess)
 
+    def _select_protocol(self, first_byte: bytes) -> None:
+        if (factory := self._listener.alternatives.get(first_byte)) and self._transport is not None:
+            self._protocol.connection_lost(None)
+            self._protocol = factory(self._on_login)
+            self._protocol.connection_made(self._transport)
+
     def data_received(self, data: bytes) -> None:
         if self._budget is not None:
+            if self._budget == self._listener.max_bytes:
+                self._select_protocol(data[:1])
             self._excess += data[self._budget :]
             data = data[: self._budget]
             self._budget -= len(data)

@@ -13,7 +13,7 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.errors import BusError, ConfigError
 from fogactors.journal import NAME, Journal, copy
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, local_store
 from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from tests.bus.support import Inbox
@@ -225,7 +225,7 @@ async def test_permits_and_steps_survive_a_restart(tmp_path):
         async with Life(tmp_path) as life:
             keyspace = Keyspace()
             keyspace.keep(life.journal)
-            store = MemoryStore(keyspace)
+            store = local_store(keyspace)
             wait = await store.limits.acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
             assert (wait is None) == (holder == "1")
             assert await store.steps.put("task", "charge", holder, 60) == "1"
@@ -235,7 +235,7 @@ async def test_a_key_that_cannot_be_saved_is_an_error_for_its_caller_alone(tmp_p
     async with Life(tmp_path) as life:
         keyspace = Keyspace()
         keyspace.keep(life.journal)
-        store = MemoryStore(keyspace)
+        store = local_store(keyspace)
         with pytest.raises(UnicodeEncodeError):
             await store.claim("caf\udce9.txt", "one", ttl_s=60)
         with anyio.fail_after(5):

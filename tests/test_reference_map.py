@@ -11,8 +11,8 @@ import yaml
 
 from fogactors import blocking
 from fogactors.errors import ConfigError
-from fogactors.store.client import _broker_key
-from fogactors.store.types import CLUSTER_MASTER, CLUSTER_MEMBERS
+from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
+from fogactors.store.heartbeats import broker_key
 from fogactors.wire.topology import fog_topology
 from swarm.env import LOGINS, PASSWORDS
 from swarm.labels import PLACEMENTS
@@ -42,7 +42,7 @@ def test_scheduler_names_exist():
         "Exchanges": [each.name for each in topology.exchanges],
         "Queues": [each.name for each in topology.queues],
         "Binding keys": [each.key for each in topology.bindings],
-        "Redis keys": [CLUSTER_MASTER, CLUSTER_MEMBERS, _broker_key("<node>")],
+        "Redis keys": [CLUSTER_MASTER, CLUSTER_MEMBERS, broker_key("<node>")],
         "Server settings": [line for file in ROOT.glob("images/*/*.conf") for line in file.read_text().splitlines()],
     }
     assert [

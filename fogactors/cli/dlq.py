@@ -41,8 +41,8 @@ from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing,
 from fogactors.runtime import boot
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.connect import connect
+from fogactors.store import Store
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import Store
 from fogactors.tasks.task import default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode

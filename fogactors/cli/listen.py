@@ -20,6 +20,7 @@ from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, publishing, read_instance, running_instance
 from fogactors.service.service import Service
+from fogactors.store import Keyspace
 
 DESCRIPTORS: Final = 10_240
 """The largest limit on open files that macOS always grants."""
@@ -54,15 +55,17 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 @asynccontextmanager
-async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence[str]) -> AsyncGenerator[str]:
-    """Accept connections to the broker and make it discoverable. Yield its URL.
+async def listening(
+    broker: MemoryBroker, keyspace: Keyspace, endpoint: Endpoint, services: Sequence[str]
+) -> AsyncGenerator[str]:
+    """Accept connections to the broker and the store, and make them discoverable. Yield their URL.
 
     Raises:
         ConfigError: The requested address is unavailable.
     """
     _raise_descriptor_limit()
     async with AsyncExitStack() as stack:
-        host, port, password = await _bind(stack, broker, endpoint)
+        host, port, password = await _bind(stack, broker, keyspace, endpoint)
         url = f"amqp://up:{quote(password, safe='')}@{_netloc(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
         instance = Instance(url, os.getpid(), str(Path.cwd()), tuple(services))
         try:
@@ -85,16 +88,18 @@ async def listening(broker: MemoryBroker, endpoint: Endpoint, services: Sequence
         yield url
 
 
-async def _bind(stack: AsyncExitStack, broker: MemoryBroker, endpoint: Endpoint) -> tuple[str, int, str]:
+async def _bind(
+    stack: AsyncExitStack, broker: MemoryBroker, keyspace: Keyspace, endpoint: Endpoint
+) -> tuple[str, int, str]:
     """Start the server and return its host, port and password. Reuse the previous ones, so that clients reconnect."""
-    from fogactors.bus.embedded.server import serve  # Imported late because other commands do not need it.
+    from fogactors.store.embedded.server import serve  # Imported late because other commands do not need it.
 
     last = read_instance(endpoint.path) or discovery.stopped_legacy_instance()
     previous = parse_hosts(last.url) if last else None
     host, port = endpoint.address or (LOOPBACK, previous.hosts[0][1] if previous else 0)
     password = endpoint.password or (previous.password if previous else secrets.token_urlsafe(24))
     try:
-        host, port = await stack.enter_async_context(serve(broker, password=password, host=host, port=port))
+        host, port = await stack.enter_async_context(serve(broker, keyspace, password=password, host=host, port=port))
     except OSError as error:
         if endpoint.address or not previous:
             raise ConfigError(f"cannot listen on {_netloc(host, port)}: {error.strerror}; change --listen") from error
@@ -103,7 +108,7 @@ async def _bind(stack: AsyncExitStack, broker: MemoryBroker, endpoint: Endpoint)
         )
         # Reconnecting clients may have sent the old password to the program that took the port.
         password = endpoint.password or secrets.token_urlsafe(24)
-        host, port = await stack.enter_async_context(serve(broker, password=password))
+        host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
     return host, port, password
 
 

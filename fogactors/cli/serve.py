@@ -352,17 +352,15 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
 @asynccontextmanager
 async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
     """Serve the broker and the store of this process to other processes. Yield their connection settings."""
-    from fogactors.messaging.store_server import serving_store
     from fogactors.ops.migrate import serving_migration  # here, because no other command needs them
     from fogactors.ops.queues import serving_queues
 
     broker, keyspace = embedded_broker(program.settings.bus.url), embedded_store(program.settings.store.url)
     async with (
         Session.open(program.settings.bus.url, "store") as session,
-        serving_store(session, keyspace),
         serving_migration(session, program.settings, broker, keyspace),
         serving_queues(session, broker),
-        listening(broker, endpoint, [each.name for each in workers]) as url,
+        listening(broker, keyspace, endpoint, [each.name for each in workers]) as url,
     ):
         if not workers:
             print_stderr("next, in another terminal: fogactors worker MODULE:NAME")

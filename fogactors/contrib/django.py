@@ -48,7 +48,7 @@ from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed,
 from fogactors.messages import Priority
 from fogactors.roundtrip import check_unchanged
 from fogactors.runtime.connect import connect
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.tasks.task import TaskDef
 
 WAITS_S: Final = 7 * 24 * 3600.0

@@ -37,8 +37,8 @@ from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
+from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
-from fogactors.store.types import Store
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot

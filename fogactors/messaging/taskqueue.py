@@ -46,9 +46,8 @@ from fogactors.errors import (
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
+from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.connect import NO_STORE, Storeless, close_store, make_store
-from fogactors.store.memory import MemoryStore
-from fogactors.store.types import RESULT_TTL_S, Store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.submitter import Submitter
@@ -213,7 +212,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         who = f"{self.source}-{self.name}"
         self._store: Store = make_store(self.store, who) or Storeless(self.name)
         stack.push_async_callback(close_store, self._store)
-        self._has_history = not isinstance(self._store, MemoryStore)  # no console can read a store in this process
+        self._has_history = not self._store.transport.is_local  # no console can read a store in this process
         opened = Session.open(self.url, who, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events)
         session = await stack.enter_async_context(opened)
         await self._prepare(session)

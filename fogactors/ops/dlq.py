@@ -39,8 +39,8 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
+from fogactors.store import Store
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import Store
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DEAD_LETTER_TYPE,

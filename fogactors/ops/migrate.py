@@ -104,9 +104,9 @@ async def take_step(settings: Settings, broker: MemoryBroker, store: Keyspace, s
         BusError, StoreError: The new broker or the new store refuses something, or cannot be reached.
         FogError: A flow has not ended. Its state is not copied, because workers change it during the move.
     """
-    if flows := store.flows.due:
+    if flows := store.execute("ZRANGE", "fog:flow:due", 0, -1):
         raise FogError(
-            f"cannot migrate while flows run ({len(flows)}, such as {next(iter(flows))}); let `fogactors up` finish "
+            f"cannot migrate while flows run ({len(flows)}, such as {flows[0].decode()}); let `fogactors up` finish "
             "them, or cancel them"
         )
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.

@@ -30,7 +30,7 @@ from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients
-from fogactors.store.types import PAUSED_QUEUES, Store
+from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.times import utc_now
 from fogactors.wire.access import control_queue

@@ -22,8 +22,8 @@ from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import Queues, read_queues
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
+from fogactors.store import Store
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import Store
 
 CONNECT_S: Final = 3.0
 """Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
@@ -215,9 +215,7 @@ async def _describe(store: Store, address: str, is_embedded: bool) -> StoreStatu
         write_error = str(error)
     if is_embedded:
         return StoreStatus(address=address, kind=UP, write_error=write_error)
-    from fogactors.store.client import RedisStore  # here, for what its library costs
-
-    info = await store.describe() if isinstance(store, RedisStore) else {}
+    info = await store.transport.describe()
     return StoreStatus(
         address=address,
         kind=f"Redis {info.get('redis_version', '')}".strip(),

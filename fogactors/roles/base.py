@@ -15,7 +15,7 @@ from fogactors.messages import Control
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.tasks.commands import ControlActor, control_child
 from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.budget import MemoryBudget

@@ -15,7 +15,7 @@ import anyio
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
 from fogactors.role_config import HeartbeatConfig
-from fogactors.store.types import Store
+from fogactors.store import Store
 
 Check = Callable[[], str | None]
 """Returns the problem in a few words; `None`: there is none."""

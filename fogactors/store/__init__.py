@@ -1,41 +1,42 @@
-"""The store: results, idempotency keys, the index of dead letters, notices, leases, groups, heartbeats."""
+"""The store: the state that processes share, in Redis or in an embedded keyspace.
 
+Each feature is one module with its keys, types, Lua scripts and methods. To add an operation, add a `LuaScript` and a
+method to that module. It then works on every `Transport`.
+"""
+
+from fogactors.store.attempts import UNCOUNTED, AttemptStart
+from fogactors.store.client import Store
 from fogactors.store.clock import Clock
+from fogactors.store.connect import local_store
 from fogactors.store.dlq import LetterIndex, ParkedLetter
-from fogactors.store.memory import Keyspace, MemoryStore
-from fogactors.store.types import (
-    CANCEL_KEEP_S,
-    CLUSTER_MASTER,
-    CLUSTER_MEMBERS,
-    CLUSTER_STOPPING,
-    RESULT_TTL_S,
-    AttemptStart,
-    BeatWriter,
-    Claim,
-    Lease,
-    Notices,
-    Recorded,
-    Store,
-    done_channel,
-)
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.groups import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_RECOVERING, CLUSTER_STOPPING, PAUSED_QUEUES
+from fogactors.store.heartbeats import BeatWriter
+from fogactors.store.idempotency import Claim
+from fogactors.store.leases import Lease
+from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded, done_channel
+from fogactors.store.transport import Notices
 
 __all__ = [
     "AttemptStart",
-    "Store",
-    "Lease",
-    "Claim",
-    "Clock",
-    "Notices",
     "BeatWriter",
-    "Recorded",
-    "LetterIndex",
-    "ParkedLetter",
     "CANCEL_KEEP_S",
     "CLUSTER_MASTER",
     "CLUSTER_MEMBERS",
+    "CLUSTER_RECOVERING",
     "CLUSTER_STOPPING",
-    "RESULT_TTL_S",
-    "done_channel",
-    "MemoryStore",
+    "Claim",
+    "Clock",
     "Keyspace",
+    "Lease",
+    "LetterIndex",
+    "Notices",
+    "PAUSED_QUEUES",
+    "ParkedLetter",
+    "RESULT_TTL_S",
+    "Recorded",
+    "Store",
+    "UNCOUNTED",
+    "done_channel",
+    "local_store",
 ]

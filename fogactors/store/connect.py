@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from typing import Final, overload
 
 import anyio
@@ -12,9 +11,13 @@ from anyio.lowlevel import RunVar
 from fogactors.bus.embedded.registry import per_loop
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskResult
+from fogactors.store.attempts import UNCOUNTED, AttemptStart
+from fogactors.store.client import Store
 from fogactors.store.clock import Clock
-from fogactors.store.memory import Keyspace, MemoryStore
-from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, UNCOUNTED, AttemptStart, Claim, Notices, Recorded, Store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.local import LocalTransport
+from fogactors.store.idempotency import Claim
+from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -28,27 +31,37 @@ def embedded_store(url: str = MEMORY) -> Keyspace:
     return per_loop(_keyspaces).setdefault(url, Keyspace())
 
 
+def register_keyspace(url: str, keyspace: Keyspace) -> None:
+    """Make a `memory://` URL refer to an existing keyspace in the running event loop."""
+    per_loop(_keyspaces)[url] = keyspace
+
+
+def local_store(keyspace: Keyspace, clock: Clock | None = None) -> Store:
+    """Return a client of a keyspace in this process. By default, its clock is the system clock."""
+    return Store(LocalTransport(keyspace, clock or Clock(is_shared=True)))
+
+
 @overload
 def make_store(url: str, name: str) -> Store: ...
 @overload
 def make_store(url: str | None, name: str) -> Store | None: ...
 def make_store(url: str | None, name: str) -> Store | None:
-    """Return a client of the store, which connects at its first use. Raises `ConfigError` for another URL."""
+    """Return a store client that connects on first use. Raises `ConfigError` if the URL is invalid."""
     if url is None:
         return None
     if url.startswith(MEMORY):
-        return MemoryStore(embedded_store(url))
-    if url.startswith("amqp://"):  # the broker of `fogactors up`, which serves its store too
-        from fogactors.messaging.store_client import ServedStore
+        return local_store(embedded_store(url))
+    if url.startswith("amqp://"):  # `fogactors up` serves its broker and its store on one port.
+        from fogactors.store.embedded.remote import RemoteTransport
 
-        return ServedStore(url, name=name)
+        return Store(RemoteTransport(url))
     if not url.startswith(("redis://", "rediss://")):
         raise ConfigError(f"{name}: the URL of a store begins with redis://, rediss:// or memory://")
-    from fogactors.store.client import RedisStore  # imported late: programs without Redis need no client
+    from fogactors.store.redis import RedisTransport  # Imported late because redis-py is slow to import.
 
     try:
-        return RedisStore(with_quoted_login(url), name=name)
-    except ValueError:  # its text repeats parts of the URL
+        return Store(RedisTransport(with_quoted_login(url), name))
+    except ValueError:  # Its message could contain the password.
         raise ConfigError(f"{name}: the URL of a store is redis://user:password@host:port/0") from None
 
 
@@ -58,11 +71,11 @@ async def close_store(store: Store) -> None:
         await store.close()
 
 
-class Storeless(MemoryStore):
+class Storeless(Store):
     """The store of a task queue that has none: it records nothing, and refuses cancellations and idempotency keys."""
 
     def __init__(self, name: str) -> None:
-        super().__init__(Keyspace(), Clock())
+        super().__init__(LocalTransport(Keyspace(), Clock()))
         self._name = name
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
@@ -81,9 +94,3 @@ class Storeless(MemoryStore):
 
     async def claim(self, key: str, task_id: str, *, ttl_s: float) -> Claim:
         raise ConfigError(f"{self._name}: an idempotency_key is of no use, because {NO_STORE}")
-
-    @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
-        await anyio.sleep_forever()
-        raise AssertionError
-        yield

@@ -3,20 +3,41 @@
 Reading the index costs the broker nothing. It is built from the stream alone: reading the stream from the index's
 position and applying the records brings it up to date, and a lost index is built again from the stream's beginning.
 Only `mark` writes a record before it is read from the stream.
+
+Each script takes all of `KEYS`, in this order:
+
+1. letters: a hash from id to the JSON of a `ParkedLetter`, as read from the stream;
+2. order: a sorted set of ids by stream offset. If the offset in a letter's JSON differs, this one counts;
+3. fates: a hash from id to the JSON of a `DeadLetterUpdate`. Separate, so that a change of state does not encode the
+   letter again. A fate may exist without its letter: that of a purged letter keeps later copies out;
+4. ages: a sorted set of the ids of letters and fates by the time (µs) after which they may be swept;
+5. position: the stream offset up to which all records are applied.
+
+Each script works on a bounded batch, so none blocks the store for long.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from datetime import datetime
-from typing import Protocol, runtime_checkable
+from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from fogactors.errors import WireError
 from fogactors.messages import UTC, DeadLetterState, DeadLetterUpdate, Reason
+from fogactors.store.transport import LuaScript, Operations, transient
+from fogactors.wire.codec import decode, encode
 
 BATCH = 1000
 """Letters per request: 50,000 need few requests, and none blocks the store for long."""
+LARGEST_PAGE: Final = 2000
+"""Letters per answer, whatever the caller asks for. Lua cannot return more than some 8,000 values."""
+SWEEP_BATCH: Final = 500
+
+_PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream after a restart.
+KEYS: Final = [_PREFIX + name for name in ("letters", "order", "fates", "ages", "position")]
 
 
 class ParkedLetter(Struct, kw_only=True, omit_defaults=True):
@@ -60,13 +81,139 @@ class ParkedLetter(Struct, kw_only=True, omit_defaults=True):
         return self.generation + 1 if self.replayed_as is None else self.replayed_as
 
 
-@runtime_checkable
-class LetterIndex(Protocol):
-    """A client of the index. All methods raise `StoreUnavailable`."""
+_PRELUDE: Final = """
+-- If one of the keys has a foreign type, delete the whole index: without a position it is built again from the stream.
+-- A partial index would look like a complete one.
+for i, kind in ipairs({'hash', 'zset', 'hash', 'zset', 'string'}) do
+  local found = redis.call('TYPE', KEYS[i]).ok
+  if found ~= kind and found ~= 'none' then
+    redis.call('DEL', unpack(KEYS))
+    break
+  end
+end
+local LETTERS, ORDER, FATES, AGES, POSITION = unpack(KEYS)
+
+local function position() -- nil if it is no number
+  return tonumber(string.match(redis.call('GET', POSITION) or '', '^%d+$'))
+end
+
+local function known(hash, id) -- nil if it cannot be read; then the next record replaces it
+  local body = redis.call('HGET', hash, id)
+  if not body then return nil end
+  local readable, value = pcall(cjson.decode, body)
+  if not readable or type(value) ~= 'table' or value.id ~= id then return nil end
+  value.generation = tonumber(value.generation) or 0
+  value.revision = tonumber(value.revision) or 0
+  return value
+end
+
+local function mark(id, generation, state, body, age)
+  local letter, before = known(LETTERS, id), known(FATES, id)
+  if letter and letter.generation ~= generation then return end
+  if before and before.generation > generation then return end
+  -- The stream still holds fates that were written before the purge.
+  if before and before.generation == generation and before.state == 'purged' then return end
+  if state == 'purged' then
+    -- Free memory first: then a full store also accepts the writes that follow in this script.
+    redis.call('HDEL', LETTERS, id)
+    redis.call('ZREM', ORDER, id)
+    letter = nil
+  end
+  redis.call('HSET', FATES, id, body)
+  if not letter then redis.call('ZADD', AGES, age, id) end
+end
+"""
+
+
+def _script(body: str) -> LuaScript:
+    return LuaScript(_PRELUDE + body)
+
+
+_POSITION: Final = _script("return position()")
+
+_APPLY: Final = _script("""
+-- ARGV: after ('' for none), upto, then six per record: id, generation, revision ('' for a fate), offset or the fate's
+-- state, body, age. Returns the position.
+local function add(id, generation, revision, offset, body, age)
+  local letter, fate = known(LETTERS, id), known(FATES, id)
+  if fate and fate.state == 'purged' and fate.generation >= generation then return end
+  if letter then
+    if letter.generation > generation then return end
+    if letter.generation == generation and letter.revision >= revision then
+      if letter.revision == revision then redis.call('ZADD', ORDER, offset, id) end
+      return
+    end
+  end
+  redis.call('HSET', LETTERS, id, body)
+  redis.call('ZADD', ORDER, offset, id)
+  redis.call('ZADD', AGES, age, id)
+end
+local at = position()
+if at ~= tonumber(ARGV[1]) then return at end
+for i = 3, #ARGV, 6 do
+  local id, generation, revision, where, body, age = unpack(ARGV, i, i + 5)
+  if revision == '' then
+    mark(id, tonumber(generation), where, body, age)
+  else
+    add(id, tonumber(generation), tonumber(revision), where, body, age)
+  end
+end
+redis.call('SET', POSITION, ARGV[2])
+return tonumber(ARGV[2])
+""")
+
+_MARK: Final = _script("""
+-- ARGV: id, generation, state, body, age.
+mark(ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4], ARGV[5])
+""")
+
+_LETTER: Final = _script("""
+-- ARGV: id. Returns the letter, its offset and its fate, each nil if missing.
+local id = ARGV[1]
+return {redis.call('HGET', LETTERS, id), redis.call('ZSCORE', ORDER, id), redis.call('HGET', FATES, id)}
+""")
+
+_PAGE: Final = _script("""
+-- ARGV: first offset, how many letters of that offset to skip, how many to return. Returns ids and offsets in turns,
+-- the letters, and the fates.
+local entries = redis.call('ZRANGE', ORDER, ARGV[1], '+inf', 'BYSCORE', 'LIMIT', ARGV[2], ARGV[3], 'WITHSCORES')
+if #entries == 0 then return {entries, entries, entries} end
+local ids = {}
+for i = 1, #entries, 2 do ids[#ids + 1] = entries[i] end
+return {entries, redis.call('HMGET', LETTERS, unpack(ids)), redis.call('HMGET', FATES, unpack(ids))}
+""")
+
+_DUE: Final = _script("""
+-- ARGV: time in µs, how many at most. Returns older ids, and how many of them are letters.
+local ids = redis.call('ZRANGE', AGES, '-inf', '(' .. ARGV[1], 'BYSCORE', 'LIMIT', 0, ARGV[2])
+local letters = 0
+for _, id in ipairs(ids) do letters = letters + redis.call('HEXISTS', LETTERS, id) end
+return {ids, letters}
+""")
+
+_FORGET: Final = _script("""
+-- ARGV: time in µs, ids. Deletes those that are still older, because a letter may have been added again meanwhile.
+for i = 2, #ARGV do
+  local age = redis.call('ZSCORE', AGES, ARGV[i])
+  if age and tonumber(age) < tonumber(ARGV[1]) then
+    redis.call('HDEL', LETTERS, ARGV[i])
+    redis.call('HDEL', FATES, ARGV[i])
+    redis.call('ZREM', ORDER, ARGV[i])
+    redis.call('ZREM', AGES, ARGV[i])
+  end
+end
+""")
+
+
+class LetterIndex(Operations):
+    """The index of the dead letters."""
+
+    async def _run(self, what: str, script: LuaScript, *args: Any) -> Any:
+        return await self.transport.run(what, script, KEYS, args)
 
     async def position(self) -> int | None:
         """Return the stream offset up to which all records are applied, or `None` for an empty index."""
-        ...
+        return await self._run("read the position in the dead letters", _POSITION)
 
     async def apply(
         self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int
@@ -87,22 +234,82 @@ class LetterIndex(Protocol):
             The new position. If it is not `upto`, nothing was applied, because the index was at another position: read
             the stream again from there.
         """
-        ...
+        args = [arg for record in records for arg in _script_args(record)]
+        return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)
 
     async def mark(self, fate: DeadLetterUpdate) -> None:
         """Apply a fate before it is read from the stream, so that a second replay sees the first."""
-        ...
+        id, generation, _, state, body, age = _script_args(fate)  # noqa: A001
+        await self._run("mark a dead letter", _MARK, id, generation, state, body, age)
 
     async def get(self, id: str) -> ParkedLetter | None:  # noqa: A002
-        ...
+        """Return the entry of a dead letter, or `None` if there is none."""
+        return _letter(*await self._run("read a dead letter", _LETTER, id))
 
-    def scan(self, batch: int = BATCH) -> AsyncIterator[list[ParkedLetter]]:
+    async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[ParkedLetter]]:
         """Yield all letters by offset, `batch` at a time. One that changes meanwhile has its old or its new state."""
-        ...
+        # The cursor is an offset, which is read again: so letters purged meanwhile do not shift the others, and `seen`
+        # removes repeated ones. Several letters have one offset if the stream was deleted and began again.
+        offset, skip, seen = b"-inf", 0, set[bytes]()
+        page = min(batch, LARGEST_PAGE)
+        while True:
+            entries, letters, fates = await self._run("read dead letters", _PAGE, offset, skip, page)
+            ids, offsets = entries[::2], entries[1::2]
+            found = [
+                _letter(letter, at, fate)
+                for id, letter, at, fate in zip(ids, letters, offsets, fates, strict=True)  # noqa: A001
+                if id not in seen
+            ]
+            seen.update(ids)
+            if found:
+                offset, skip = offsets[-1], 0
+                yield [letter for letter in found if letter is not None]
+            elif len(ids) < page:
+                return
+            else:
+                skip += len(ids)
 
     async def sweep(self, before: datetime) -> int:
         """Delete letters whose `last` is earlier, and the marks of purged ones. Return the number of letters.
 
         The stream deletes its old records by itself.
         """
-        ...
+        # Two steps, so that a lost answer does not lose the count.
+        swept = 0
+        while True:
+            ids, letters = await self._run("sweep dead letters", _DUE, _us(before), SWEEP_BATCH)
+            if not ids:
+                return swept
+            swept += letters
+            await self._run("sweep dead letters", _FORGET, _us(before), *ids)
+
+
+def _script_args(record: ParkedLetter | DeadLetterUpdate) -> tuple[Any, ...]:
+    """Return the six arguments of `_APPLY` for one record. A letter's state is stored in its fate."""
+    if isinstance(record, DeadLetterUpdate):
+        return record.id, record.generation, "", record.state, encode(record), _us(record.at)
+    letter = replace(record, state="parked", since=None, by="", replayed_as=None)
+    return letter.id, letter.generation, letter.revision, letter.offset, encode(letter), _us(letter.last)
+
+
+def _letter(body: bytes | None, offset: bytes | None, fate_body: bytes | None) -> ParkedLetter | None:
+    """Combine the three parts of a letter. Return `None` if it is missing or unreadable."""
+    if body is None or offset is None:
+        return None
+    try:
+        letter = decode(body, ParkedLetter)
+        letter.offset = int(float(offset))
+    except (WireError, ValueError, OverflowError):
+        return None
+    try:
+        fate = decode(fate_body, DeadLetterUpdate) if fate_body is not None else None
+    except WireError:
+        return letter
+    if fate is not None and fate.generation == letter.generation:
+        letter.state, letter.since, letter.by, letter.replayed_as = fate.state, fate.at, fate.by, fate.replayed_as
+    return letter
+
+
+def _us(at: datetime) -> int:
+    """Return microseconds: the resolution of a datetime, and exact in the floats of a sorted set."""
+    return round(at.timestamp() * 1_000_000)

@@ -1,4 +1,4 @@
-"""The protocol of the flows in the store. `memory_flows.py` and `redis_flows.py` implement it.
+"""The state of flows.
 
 A flow is stored as numbered nodes: its steps count up from 1, its gathers down from -1. A node may fill a *slot*, which
 is the place of one member in the results of a gather. The flow's own end is the slot `END`. A slot is filled only once.
@@ -16,17 +16,31 @@ the same atomic operation that stores its result, so it does not matter who reco
 
 Ready steps are a transactional outbox: `take`, publish, `confirm`. The flow keeps its own copy of each result, and
 nothing of it expires before `close`, so it may last longer than results are kept.
+
+| key | type | content |
+|---|---|---|
+| `fog:flow:<id>` | hash | `head`, `steps`, `ended`, `lease`; `node:<n>`, `task:<n>`, `result:<n>`, `ok:<n>`; slots |
+| `fog:flow:<id>:open` | sorted set | the open slots, by their gather |
+| `fog:flow:<id>:pending` | sorted set | steps, by the node that they wait for |
+| `fog:flow:<id>:ready` | sorted set | steps, by their number |
+| `fog:flow:<id>:taken` | sorted set | steps, by the end of their lease; infinite once they are confirmed |
+| `fog:flow:due` | sorted set | the flows that are not closed, by the time at which `take` may have work |
+
+Times are milliseconds by the server's clock.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Final, Literal, Protocol
+from typing import Any, Final, Literal
 
+import msgspec
 from msgspec import Raw, Struct
 
 from fogactors.messages import UTC, TaskResult, TaskState
+from fogactors.store.transport import LuaScript, Operations
+from fogactors.wire.codec import decode, encode
 
 FLOW: Final = ".flow"
 """The end of a flow's id. The id of a step is `<flow id>.<number>`."""
@@ -144,8 +158,195 @@ class StepStatus(Struct, frozen=True):
     state: StepState
 
 
-class FlowStore(Protocol):
-    """The flows in the store. Every method is safe to repeat, and raises `StoreUnavailable`."""
+_RULES: Final = f"""
+local DUE, END, PAGE, PAGE_BYTES = 'fog:flow:due', '{END}', {PAGE}, {PAGE_BYTES}
+
+local function now_ms()
+  local time = redis.call('TIME')
+  return time[1] * 1000 + math.floor(time[2] / 1000)
+end
+
+local function node_of(flow, number)
+  local node = redis.call('HGET', flow, 'node:' .. number)
+  return node and cjson.decode(node)
+end
+
+local function gather_of(slot) return string.match(slot, '^[^:]+') end
+
+-- The state precedes the value, which may be large, or nested too deeply for cjson.
+local function state_of(result) return string.match(result, '"state":"([%a_]+)"') end
+
+local succeed
+
+local function join(flow, gather)
+  local node = redis.call('ZCOUNT', flow .. ':open', gather, gather) == 0 and node_of(flow, gather)
+  if node then succeed(flow, node) end
+end
+
+local function fill(flow, slot, number)
+  if redis.call('HSETNX', flow, slot, number) == 0 then return end
+  redis.call('ZREM', flow .. ':open', slot)
+  join(flow, gather_of(slot))
+end
+
+function succeed(flow, node)
+  -- No step waits for a node that has a slot.
+  if node.number < 0 or not node.slot then redis.call('HSET', flow, 'ok:' .. node.number, 1) end
+  if node.slot then return fill(flow, node.slot, node.number) end
+  for _, step in ipairs(redis.call('ZRANGE', flow .. ':pending', node.number, node.number, 'BYSCORE')) do
+    redis.call('ZADD', flow .. ':ready', step, step)
+  end
+  redis.call('ZREMRANGEBYSCORE', flow .. ':pending', node.number, node.number)
+end
+"""
+
+ON_RECORDED: Final = f"""
+-- Ends the step or the flow whose result was just stored under this key, if it is one.
+local function flow_on_recorded(key, result)
+  if not string.find(key, '.flow', 1, true) then return end
+  {_RULES}
+  local id, number = string.match(key, '^fog:result:(.+%.flow)%.([1-9]%d*)$')
+  if not id then id, number = string.match(key, '^fog:result:(.+%.flow)$'), 0 end
+  if not id then return end
+  local flow = 'fog:flow:' .. id
+  if tonumber(number) > tonumber(redis.call('HGET', flow, 'steps') or -1) then return end
+  if redis.call('HSETNX', flow, 'result:' .. number, result) == 0 then return end
+  redis.call('ZADD', DUE, 'XX', 'LT', now_ms(), id)
+  if number == 0 then return fill(flow, END, 0) end
+  redis.call('HINCRBY', flow, 'ended', 1)
+  redis.call('HDEL', flow, 'task:' .. number)
+  redis.call('ZREM', flow .. ':taken', number)
+  if redis.call('HEXISTS', flow, END) == 1 then return end
+  local node = node_of(flow, number)
+  if state_of(result) == 'succeeded' then succeed(flow, node) else fill(flow, node.error_slot or END, number) end
+end
+"""
+"""The beginning of each script that stores results."""
+
+_PRELUDE: Final = f"""{_RULES}
+-- KEYS: the flow's hash. ARGV: its id, and then the script's own.
+local flow, id = KEYS[1], ARGV[1]
+local ready, taken = flow .. ':ready', flow .. ':taken'
+"""
+
+
+def _script(body: str) -> LuaScript:
+    return LuaScript(_PRELUDE + body)
+
+
+_ADD: Final = _script("""
+-- ARGV: head, lease, and a JSON array of the nodes, each as two strings: the node without its task, and the task.
+local nodes, now = cjson.decode(ARGV[4]), now_ms()
+if redis.call('HEXISTS', flow, END) == 1 then return 0 end
+if redis.call('EXISTS', flow) == 0 and cjson.decode(nodes[1][1]).number ~= 1 then return 0 end
+redis.call('HSET', flow, 'head', ARGV[2], 'lease', now + ARGV[3])
+redis.call('ZADD', DUE, 'LT', now, id)
+for _, each in ipairs(nodes) do
+  local node = cjson.decode(each[1])
+  if node.slot == END then redis.call('HDEL', flow, 'lease') end
+  if redis.call('HSETNX', flow, 'node:' .. node.number, each[1]) == 1 then
+    if node.slot and redis.call('HEXISTS', flow, node.slot) == 0 then
+      redis.call('ZADD', flow .. ':open', gather_of(node.slot), node.slot)
+    end
+    if node.number < 0 then
+      join(flow, node.number)
+    else
+      redis.call('HSET', flow, 'task:' .. node.number, each[2], 'steps', node.number)
+      if not node.after or redis.call('HEXISTS', flow, 'ok:' .. node.after) == 1 then
+        redis.call('ZADD', ready, node.number, node.number)
+      else
+        redis.call('ZADD', flow .. ':pending', node.after, node.number)
+      end
+    end
+  end
+end
+return 1
+""")
+
+_TAKE: Final = _script("""
+-- ARGV: window, lease. Returns the fields of `Taken`. The steps of a lost answer are taken again after their lease.
+if not redis.call('ZSCORE', DUE, id) then return {{}, 0, 0, 0} end
+local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
+if lease <= now then fill(flow, END, 0) end
+if redis.call('HEXISTS', flow, END) == 1 then
+  redis.call('ZADD', DUE, now + ARGV[3], id)
+  return {{}, 0, 1, 0}
+end
+local overdue = redis.call('ZRANGE', taken, '-inf', now, 'BYSCORE', 'LIMIT', 0, PAGE + 1)
+local steps, size = {}, 0
+while overdue[#steps + 1] or (redis.call('ZCARD', taken) < tonumber(ARGV[2]) and redis.call('EXISTS', ready) == 1) do
+  if #steps == PAGE or size >= PAGE_BYTES then
+    redis.call('ZADD', DUE, now, id)
+    return {steps, 1, 0, redis.call('ZCARD', taken)}
+  end
+  local again = overdue[#steps + 1]
+  local number = again or redis.call('ZPOPMIN', ready)[1]
+  local task = redis.call('HGET', flow, 'task:' .. number) -- none if it was cancelled before its turn
+  if task then
+    redis.call('ZADD', taken, now + ARGV[3], number)
+    steps[#steps + 1], size = {tonumber(number), task, again and 1 or 0}, size + #task
+  elseif again then
+    redis.call('ZREM', taken, table.remove(overdue, #steps + 1))
+  end
+end
+local first = tonumber(redis.call('ZRANGE', taken, 0, 0, 'WITHSCORES')[2]) or math.huge
+redis.call('ZADD', DUE, math.min(first, lease), id)
+return {steps, 0, 0, redis.call('ZCARD', taken)}
+""")
+
+_CONFIRM: Final = _script("""
+-- ARGV: the steps.
+for i = 2, #ARGV do redis.call('ZADD', taken, 'XX', 'inf', ARGV[i]) end
+""")
+
+_CLOSE: Final = _script("""
+-- ARGV: ttl.
+if redis.call('ZREM', DUE, id) == 0 then return end
+redis.call('UNLINK', flow .. ':open', flow .. ':pending', ready)
+redis.call('ZREMRANGEBYSCORE', taken, '-inf', '(inf')
+redis.call('PEXPIRE', taken, ARGV[2])
+redis.call('PEXPIRE', flow, ARGV[2])
+""")
+
+_DUE: Final = _script("return redis.call('ZRANGE', DUE, '-inf', now_ms(), 'BYSCORE', 'LIMIT', 0, ARGV[2])")
+
+_STATE: Final = _script("return redis.call('HMGET', flow, 'head', 'steps', 'ended', END)")
+
+_RESULTS: Final = _script("""
+-- ARGV: node, start. Returns the fields of `ResultPage`, or nil.
+if tonumber(ARGV[2]) >= 0 then
+  local result = redis.call('HGET', flow, 'result:' .. ARGV[2])
+  return result and {{result}, 1, 0}
+end
+if redis.call('HEXISTS', flow, 'ok:' .. ARGV[2]) == 0 then return false end
+local gather, items, size = node_of(flow, ARGV[2]), {}, 0
+while ARGV[3] + #items < gather.members and #items < PAGE and size < PAGE_BYTES do
+  local member = redis.call('HGET', flow, ARGV[2] .. ':' .. (ARGV[3] + #items))
+  local result = redis.call('HGET', flow, 'result:' .. member)
+  items[#items + 1], size = result or tonumber(member), size + #(result or '')
+end
+return {items, gather.members, gather.returns_errors and 1 or 0}
+""")
+
+_STEPS: Final = _script("""
+-- ARGV: start. Returns the name and the state of each step.
+local steps, untaken = {}, redis.call('HEXISTS', flow, END) == 1 and 'cancelled' or 'pending'
+for number = tonumber(ARGV[2]), math.min(ARGV[2] + PAGE - 1, tonumber(redis.call('HGET', flow, 'steps') or 0)) do
+  local result = redis.call('HGET', flow, 'result:' .. number)
+  local state = result and state_of(result) or redis.call('ZSCORE', taken, number) and 'submitted' or untaken
+  steps[#steps + 1] = {node_of(flow, number).name or '', state}
+end
+return steps
+""")
+
+_NO_TASK: Final = Node(number=0).task
+
+
+class FlowStore(Operations):
+    """The flows of all services."""
+
+    async def _run(self, what: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
+        return await self.transport.run(what, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
 
     async def add(self, head: FlowHead, nodes: Sequence[Node], lease_s: float) -> bool:
         """Add the next nodes to a flow. Return false, and add nothing, if the flow has ended.
@@ -153,7 +354,11 @@ class FlowStore(Protocol):
         Step 1 creates the flow, a gather follows its members, and the node with the slot `END` is the last. Until then,
         the next call must come within `lease_s` seconds. Otherwise the node `START` ends the flow, without a result.
         """
-        ...
+        pairs = [
+            (encode(msgspec.structs.replace(node, task=_NO_TASK)).decode(), bytes(node.task).decode()) for node in nodes
+        ]
+        args = (encode(head), round(lease_s * 1000), msgspec.json.encode(pairs))
+        return bool(await self._run("submit a flow", _ADD, head.id, *args))
 
     async def take(self, flow_id: str, window: int, lease_s: float) -> Taken:
         """Take a page of the ready steps, lowest number first.
@@ -163,28 +368,42 @@ class FlowStore(Protocol):
             window: how many steps may be taken and not have ended.
             lease_s: seconds after which they can be taken again, unless they are confirmed or have ended.
         """
-        ...
+        lease_ms = round(lease_s * 1000)
+        found, has_more, has_ended, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
+        steps = tuple(ReadyStep(number, msgspec.Raw(task), bool(is_repeat)) for number, task, is_repeat in found)
+        return Taken(steps, bool(has_more), bool(has_ended), in_flight)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
         """Mark taken steps as published."""
-        ...
+        await self._run("confirm the steps of a flow", _CONFIRM, flow_id, *numbers)
 
     async def close(self, flow_id: str, ttl_s: float) -> None:
         """Let a flow that has ended expire in `ttl_s` seconds. Call it when the flow's result is recorded."""
-        ...
+        await self._run("close a flow", _CLOSE, flow_id, round(ttl_s * 1000))
 
     async def due(self, limit: int) -> list[str]:
         """Return the ids of at most `limit` flows for which `take` may have work, the longest due first."""
-        ...
+        return [each.decode(errors="replace") for each in await self._run("find due flows", _DUE, "due", limit)]
 
     async def state(self, flow_id: str) -> FlowState | None:
         """Return the progress of a flow; `None` if there is no such flow."""
-        ...
+        head, steps, ended, end = await self._run("read a flow", _STATE, flow_id)
+        if head is None:
+            return None
+        return FlowState(decode(head, FlowHead), int(steps), int(ended or 0), None if end is None else int(end))
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         """Return the result of a step, or a page of a gather's from position `start`; `None` if it has not ended."""
-        ...
+        if not (found := await self._run("read the results of a flow", _RESULTS, flow_id, node, start)):
+            return None
+        bodies, total, returns_errors = found
+        items = [each if isinstance(each, int) else decode(each, TaskResult) for each in bodies]
+        return ResultPage(items, total, bool(returns_errors))
 
     async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
         """Return the states of a page of steps, from the number `start`."""
-        ...
+        found = await self._run("read the steps of a flow", _STEPS, flow_id, start)
+        return [
+            StepStatus(f"{flow_id}.{number}", name.decode(), state.decode())
+            for number, (name, state) in enumerate(found, start)
+        ]

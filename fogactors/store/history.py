@@ -13,17 +13,11 @@ so that a writer with other settings, or with none, cannot shorten the history.
 
 from __future__ import annotations
 
-import time
-from bisect import bisect_right
-from collections import deque
-from collections.abc import Awaitable, Callable
-from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Final
 
 from msgspec import Struct
 
-from fogactors.errors import StoreUnavailable
-from fogactors.journal import Journal
+from fogactors.store.transport import LuaScript, Operations
 
 KEEP_S: Final = 7 * 24 * 3600.0
 MAX_MB: Final = 64
@@ -46,105 +40,6 @@ class Page(Struct, frozen=True):
     chunks: list[tuple[int, bytes]]
 
 
-class History(Protocol):
-    """A client of the log. All methods raise `StoreUnavailable`."""
-
-    async def append(self, chunk: bytes) -> None:
-        """Append a chunk, and delete the oldest ones beyond the limits. After a lost answer it may be there twice."""
-        ...
-
-    async def limit(self, keep_s: float, max_bytes: int) -> None:
-        """Set the limits, and delete the chunks beyond them."""
-        ...
-
-    async def read(self, after: int) -> Page:
-        """Return the next chunks behind a position; 0 is before the first."""
-        ...
-
-
-# -- in memory, or in the journal
-
-
-class HistoryLog:
-    """The log that all clients of a `Keyspace` share. With a journal the chunks are only on disk."""
-
-    def __init__(self) -> None:
-        self._limits: tuple[float, int] | None = None
-        self._sizes: deque[tuple[int, int]] = deque()
-        self._bytes = 0
-        self._last = 0
-        self._chunks: dict[int, bytes] = {}
-        self._journal: Journal | None = None
-
-    def keep(self, journal: Journal) -> None:
-        """Continue the log of the last process."""
-        self._journal = journal
-        for position, size in journal.chunk_sizes():
-            self._count(position, size)
-
-    def append(self, chunk: bytes) -> None:
-        if self._journal is not None and self._journal.last_error:  # with a full disk chunks would pile up in memory
-            raise StoreUnavailable(self._journal.last_error)
-        position = max(self._last + 1, time.time_ns() // 1000)
-        self._count(position, len(chunk))
-        if self._journal is None:
-            self._chunks[position] = chunk
-        else:
-            self._journal.put_chunk(position, chunk)
-        # A saved log may be longer than the default limits, and the reaper is about to set its own.
-        if self._limits is not None or self._journal is None:
-            self.limit(*self._limits or (KEEP_S, MAX_MB << 20))
-
-    def _count(self, position: int, size: int) -> None:
-        self._sizes.append((position, size + OVERHEAD_BYTES))
-        self._bytes += size + OVERHEAD_BYTES
-        self._last = position
-
-    def limit(self, keep_s: float, max_bytes: int) -> None:
-        self._limits = keep_s, max_bytes
-        expired = (time.time() - keep_s) * 1e6
-        while self._sizes and (self._bytes > max_bytes or self._sizes[0][0] <= expired):
-            position, size = self._sizes.popleft()
-            self._bytes -= size
-            if self._journal is None:
-                del self._chunks[position]
-            else:
-                self._journal.put_chunk(position, None)
-
-    async def read(self, after: int) -> Page:
-        first = self._sizes[0][0] if self._sizes else None
-        positions, total = list[int](), 0
-        for position, size in islice(self._sizes, bisect_right(self._sizes, after, key=lambda each: each[0]), None):
-            positions.append(position)
-            if (total := total + size) >= CHUNK_BYTES:
-                break
-        if self._journal is not None and positions:
-            return Page(first, await self._journal.read_chunks(after, len(positions)))
-        return Page(first, [(position, self._chunks[position]) for position in positions])
-
-
-class MemoryHistory:
-    """One client's access to a `HistoryLog`. Implements `History`."""
-
-    def __init__(self, log: HistoryLog, reach: Callable[..., Awaitable[object]]) -> None:
-        self._log = log
-        self._reach = reach
-
-    async def append(self, chunk: bytes) -> None:
-        await self._reach(storing=True)
-        self._log.append(chunk)
-
-    async def limit(self, keep_s: float, max_bytes: int) -> None:
-        await self._reach()
-        self._log.limit(keep_s, max_bytes)
-
-    async def read(self, after: int) -> Page:
-        await self._reach()
-        return await self._log.read(after)
-
-
-# -- in Redis
-
 # The keys are not passed as KEYS: for those Redis requires the permission both to read and to write.
 _COMMON: Final = """
 local log, limits = 'fog:history:log', 'fog:history:limits'
@@ -166,7 +61,8 @@ local function trim(keep_s, max_bytes)
 end
 """
 
-_APPEND: Final = f"""{_COMMON}
+_APPEND: Final = LuaScript(
+    f"""{_COMMON}
 local position = string.format('%.0f', math.max(now, (redis.call('HGET', state, 'last') or 0) + 1))
 local size = #ARGV[1] + {OVERHEAD_BYTES}
 redis.call('XADD', log, position .. '-0', 'chunk', ARGV[1])
@@ -175,14 +71,19 @@ redis.call('HSET', state, 'last', position)
 redis.call('HINCRBY', state, 'bytes', size)
 local set = redis.call('HMGET', limits, 'keep_s', 'max_bytes')
 trim(set[1] or {KEEP_S}, set[2] or {MAX_MB << 20})
-"""
+""",
+    wall_clock=True,
+)
 
-_LIMIT: Final = f"""{_COMMON}
+_LIMIT: Final = LuaScript(
+    f"""{_COMMON}
 trim(ARGV[1], ARGV[2]) -- first, because a full Redis refuses a script that begins with a write that needs memory
 redis.call('HSET', limits, 'keep_s', ARGV[1], 'max_bytes', ARGV[2])
-"""
+""",
+    wall_clock=True,
+)
 
-_READ: Final = f"""{_COMMON}
+_READ: Final = LuaScript(f"""{_COMMON}
 local found, total, after = {{}}, 0, ARGV[1] .. '-0'
 while total < {CHUNK_BYTES} do
   local entry = redis.call('XRANGE', log, '(' .. after, '+', 'COUNT', 1)[1]
@@ -191,21 +92,21 @@ while total < {CHUNK_BYTES} do
   found[#found + 1] = {{string.match(after, '^%d+'), entry[2][2]}}
 end
 return {{string.match(redis.call('LINDEX', sizes, 0) or '', '^%d*'), found}}
-"""
+""")
 
 
-class RedisHistory:
-    """Implements `History`. `run` runs a script, with a text for errors, its keys and its arguments."""
-
-    def __init__(self, run: Callable[[str, str, list[str], list[Any]], Awaitable[Any]]) -> None:
-        self._run = run
+class HistoryStore(Operations):
+    """The log of task history chunks."""
 
     async def append(self, chunk: bytes) -> None:
-        await self._run("write the history", _APPEND, [], [chunk])
+        """Append a chunk, and delete the oldest ones beyond the limits. After a lost answer it may be there twice."""
+        await self.transport.run("write the history", _APPEND, [], [chunk])
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
-        await self._run("limit the history", _LIMIT, [], [keep_s, max_bytes])
+        """Set the limits, and delete the chunks beyond them."""
+        await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes])
 
     async def read(self, after: int) -> Page:
-        first, found = await self._run("read the history", _READ, [], [after])
+        """Return the next chunks behind a position; 0 is before the first."""
+        first, found = await self.transport.run("read the history", _READ, [], [after])
         return Page(int(first) if first else None, [(int(position), chunk) for position, chunk in found])

@@ -1,4 +1,4 @@
-"""The limits of tasks in the store: the protocol, and its implementations in memory and on Redis.
+"""Concurrency and rate limits of tasks.
 
 A limit has permits, which are leases, the time of its next start, and a waiting list. The list holds only tickets: the
 tasks stay with the broker, so a store that loses its data loses no task. The rate follows the generic cell rate
@@ -6,26 +6,22 @@ algorithm (ITU-T I.371).
 
 | key in Redis | type | content |
 |---|---|---|
-| `fog:limit:state:<key>` | hash | the times of `LimitState` |
+| `fog:limit:state:<key>` | hash | the times below, in seconds |
 | `fog:limit:permits:<key>` | sorted set | holders by expiry time |
 | `fog:limit:waiting:<key>` | sorted set | tickets, all with the score 0 |
+
+`next_start` is the earliest start that the rate allows. `moved` is when a permit was last acquired, or became free
+after all were in use. `hurry_until` is the end of `HURRY_S`. `run_s` and `lag_s` are described in `Wait`.
 """
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import astuple
 
-if TYPE_CHECKING:
-    from fogactors.store.memory import Keyspace
-
-# The clients work on the store's private state, as in `memory.py`.
-# pyright: reportPrivateUsage=false
+from fogactors.store.transport import LuaScript, Operations, transient
 
 PASS_AFTER_S: Final = 2.0
 """How long a free permit is kept for the first ticket. Longer than a hand back takes."""
@@ -90,158 +86,9 @@ class Wait(Struct, frozen=True):
     stalled_s: float
 
 
-class Limits(Protocol):
-    """The limits of all tasks. Every method raises `StoreUnavailable`."""
-
-    async def acquire(self, permit: Permit) -> Wait | None:
-        """Take a permit and return `None`, or put the ticket on the waiting list.
-
-        Only the first ticket gets a permit. If it leaves one unused for `PASS_AFTER_S`, a later one gets it, and those
-        before it leave the list until they ask again. A repeated call takes no second permit; without `at_once` it
-        waits for another start, which errs on the slow side.
-        """
-        ...
-
-    async def renew(self, permit: Permit) -> bool:
-        """Extend a permit, or replace an expired one if one is free. Return whether the holder has one now."""
-        ...
-
-    async def release(self, permit: Permit, run_s: float) -> None:
-        """Give up a permit or a position on the list. Idempotent. `run_s`: seconds that the task ran, or 0."""
-        ...
-
-
-# -- in memory
-
-
-class LimitState(Struct):
-    """One limit in memory, with Unix times, so that it can be saved.
-
-    Attributes:
-        permits: the expiry time by holder.
-        next_start: the earliest start that the rate allows.
-        moved: when a permit was last taken, or became free after all were taken.
-        run_s: the mean run time.
-        lag_s: see `Wait`.
-        hurry_until: the end of `HURRY_S`.
-    """
-
-    permits: dict[str, float] = field(default_factory=dict[str, float])
-    next_start: float = 0.0
-    moved: float = 0.0
-    run_s: float = 0.0
-    lag_s: float = 0.0
-    hurry_until: float = 0.0
-
-    def is_full(self, at_once: int) -> bool:
-        return 0 < at_once <= len(self.permits)
-
-    def free_s(self, now: float) -> float:
-        """Return for how long a start has been possible, if a permit is free. Negative while the rate forbids it."""
-        return now - max(self.moved, self.next_start)
-
-    def start(self, now: float, interval_s: float, *, has_passed: bool, has_backlog: bool) -> None:
-        if has_backlog:
-            self.lag_s += (min(self.free_s(now), LAG_S) - self.lag_s) * SMOOTHING
-        if has_passed and now >= self.hurry_until:
-            self.hurry_until = now + HURRY_S
-        self.moved = now
-        self.next_start = (self.next_start if now - self.next_start < CATCH_UP_S else now) + interval_s
-
-
-class MemoryLimits:
-    """One client's access to the limits of a `Keyspace`. Implements `Limits`."""
-
-    def __init__(self, store: Keyspace, reach: Callable[..., Awaitable[object]]) -> None:
-        self._store = store
-        self._reach = reach
-
-    async def acquire(self, permit: Permit) -> Wait | None:
-        await self._reach(storing=True)
-        state, waiting = self._load(permit)
-        if permit.holder not in state.permits:
-            position = bisect_left(waiting, permit.ticket)
-            if waiting[position : position + 1] != [permit.ticket]:
-                waiting.insert(position, permit.ticket)
-            if (wait := self._wait(permit, state, position)) is not None:
-                self._store._tickets.put(permit.key, waiting, permit.keep_s)
-                return wait
-            del waiting[: position + 1]
-            state.start(self._now(), permit.interval_s, has_passed=position > 0, has_backlog=bool(waiting))
-        if permit.at_once:
-            state.permits[permit.holder] = self._real_now() + permit.lease_s
-        self._save(permit, state, waiting)
-        self._call_next(permit, state, waiting)
-        if permit.at_once or permit.interval_s >= 1:  # a shorter interval is over before a restart is
-            await self._store.saved()
-        return None
-
-    async def renew(self, permit: Permit) -> bool:
-        await self._reach()
-        state, waiting = self._load(permit)
-        if permit.holder not in state.permits and state.is_full(permit.at_once):
-            return False
-        state.permits[permit.holder] = self._real_now() + permit.lease_s
-        self._save(permit, state, waiting)
-        return True
-
-    async def release(self, permit: Permit, run_s: float) -> None:
-        await self._reach()
-        state, waiting = self._load(permit)
-        position = bisect_left(waiting, permit.ticket)
-        if permit.holder in state.permits:
-            self._free(permit, state, permit.holder)
-            if run_s:
-                state.run_s += (run_s - state.run_s) * (SMOOTHING if state.run_s else 1)
-        elif waiting[position : position + 1] == [permit.ticket]:
-            del waiting[position]
-        self._save(permit, state, waiting)
-        self._call_next(permit, state, waiting)
-
-    def _wait(self, permit: Permit, state: LimitState, position: int) -> Wait | None:
-        now = self._now()
-        rate_s = max(0.0, state.next_start - now)
-        if state.is_full(permit.at_once):
-            again_s = min(state.permits.values()) - self._real_now()
-        else:
-            again_s = rate_s
-            if position:
-                patience_s = PASS_AGAIN_S if now < state.hurry_until else PASS_AFTER_S
-                again_s = patience_s + STAGGER_S * math.log(position) - state.free_s(now)
-            if again_s <= 0 or (not position and self._store.skip(rate_s)):
-                return None
-        return Wait(position, again_s, rate_s, state.run_s, state.lag_s, now - state.moved)
-
-    def _load(self, permit: Permit) -> tuple[LimitState, list[str]]:
-        state, now = self._store._limits.get(permit.key), self._real_now()
-        if state is None:
-            self._store._limits.put(permit.key, state := LimitState(moved=self._now()), permit.keep_s)
-        for holder in [holder for holder, expires in state.permits.items() if expires <= now]:
-            self._free(permit, state, holder)
-        return state, self._store._tickets.get(permit.key) or []
-
-    def _free(self, permit: Permit, state: LimitState, holder: str) -> None:
-        if state.is_full(permit.at_once):
-            state.moved = self._now()
-        del state.permits[holder]
-
-    def _save(self, permit: Permit, state: LimitState, waiting: list[str]) -> None:
-        self._store._limits.put(permit.key, state, permit.keep_s)
-        self._store._tickets.put(permit.key, waiting, permit.keep_s)
-
-    def _call_next(self, permit: Permit, state: LimitState, waiting: list[str]) -> None:
-        if waiting and not state.is_full(permit.at_once):
-            self._store.publish(permit.channel, f"{permit.key}\n{waiting[0]}")
-
-    def _real_now(self) -> float:
-        """Return the time of leases, which are renewed in real time even in a test that skips delays."""
-        return self._store._clock() + self._store._epoch
-
-    def _now(self) -> float:
-        return self._real_now() + self._store.skipped_s()
-
-
-# -- on Redis
+STATE: Final = "fog:limit:state:"
+_PERMITS: Final = "fog:limit:permits:"
+_WAITING: Final = transient("fog:limit:waiting:")  # Waiting tasks repeat their requests after a restart.
 
 _LOAD: Final = """
 -- KEYS: state, permits, waiting. ARGV: the fields of `Permit`, and how long to keep the keys in ms.
@@ -270,7 +117,7 @@ local is_held = redis.call('ZSCORE', permits, holder)
 """
 
 # With this first line a full Redis refuses the whole script. The other two go on, because they begin by deleting.
-_ACQUIRE: Final = f"""#!lua{_LOAD}
+ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
 -- Returns nil, or the fields of `Wait`; times as text, because Redis would cut numbers to integers.
 if not is_held then
   redis.call('ZADD', waiting, 0, ticket)
@@ -293,16 +140,16 @@ end
 if at_once > 0 then redis.call('ZADD', permits, now + lease, holder) end
 save()
 call_next()
-"""
+""")
 
-_RENEW: Final = f"""{_LOAD}
+_RENEW: Final = LuaScript(f"""{_LOAD}
 if not is_held and is_full() then return 0 end
 redis.call('ZADD', permits, now + lease, holder)
 save()
 return 1
-"""
+""")
 
-_RELEASE: Final = f"""{_LOAD}
+_RELEASE: Final = LuaScript(f"""{_LOAD}
 local ran = tonumber(ARGV[9])
 if is_held then
   if is_full() then moved = now end
@@ -313,25 +160,36 @@ else
 end
 save()
 call_next()
-"""
+""")
 
 
-class RedisLimits:
-    """Implements `Limits`. `run` runs a script: it takes its purpose, its text, its keys and its arguments."""
+class LimitStore(Operations):
+    """The permits and waiting lists of all limits.
 
-    def __init__(self, run: Callable[[str, str, list[str], list[Any]], Awaitable[Any]]) -> None:
-        self._run = run
+    In the embedded store, renewals and releases do not wait for the journal, so running tasks keep their permits while
+    the disk is full.
+    """
 
     async def acquire(self, permit: Permit) -> Wait | None:
-        answer = await self._call("acquire a permit", _ACQUIRE, permit)
-        return None if answer is None else Wait(answer[0], *map(float, answer[1:]))
+        """Take a permit and return `None`, or put the ticket on the waiting list.
+
+        Only the first ticket gets a permit. If it leaves one unused for `PASS_AFTER_S`, a later one gets it, and those
+        before it leave the list until they ask again. A repeated call takes no second permit; without `at_once` it
+        waits for another start, which errs on the slow side.
+        """
+        durable = permit.at_once > 0 or permit.interval_s >= 1  # A shorter interval passes during a restart.
+        reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)
+        return None if reply is None else Wait(reply[0], *map(float, reply[1:]))
 
     async def renew(self, permit: Permit) -> bool:
-        return bool(await self._call("renew a permit", _RENEW, permit))
+        """Extend a permit, or replace an expired one if one is free. Return whether the holder has one now."""
+        return bool(await self._run("renew a permit", _RENEW, permit, durable=False))
 
     async def release(self, permit: Permit, run_s: float) -> None:
-        await self._call("release a permit", _RELEASE, permit, run_s)
+        """Give up a permit or a position on the list. Idempotent. `run_s`: seconds that the task ran, or 0."""
+        await self._run("release a permit", _RELEASE, permit, run_s, durable=False)
 
-    async def _call(self, what: str, script: str, permit: Permit, *more: float) -> Any:
-        keys = [f"fog:limit:{kind}:{permit.key}" for kind in ("state", "permits", "waiting")]
-        return await self._run(what, script, keys, [*astuple(permit), round(permit.keep_s * 1000), *more])
+    async def _run(self, what: str, script: LuaScript, permit: Permit, *more: float, durable: bool) -> Any:
+        keys = [prefix + permit.key for prefix in (STATE, _PERMITS, _WAITING)]
+        args = [*astuple(permit), round(permit.keep_s * 1000), *more]
+        return await self.transport.run(what, script, keys, args, durable=durable)

@@ -1,4 +1,4 @@
-"""The schedules in the store: their data, the protocol, and its implementations in memory and on Redis.
+"""The state of schedules.
 
 The store knows no rules. A client reads a schedule, computes its next state, and writes it back if nobody else has
 written meanwhile (compare-and-swap). `fogactors.tasks.schedules` has the rules.
@@ -12,14 +12,12 @@ written meanwhile (compare-and-swap). `fogactors.tasks.schedules` has the rules.
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, Literal, Protocol
+from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
-from fogactors.journal import Journal
 from fogactors.messages import UTC, Priority, TaskState
+from fogactors.store.transport import LuaScript, Operations
 from fogactors.wire.codec import decode, encode
 
 Missed = Literal["once", "all", "skip"]
@@ -114,115 +112,24 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     error: str = ""
 
 
-class ScheduleStore(Protocol):
-    """The schedules of all services. All methods raise `StoreError`."""
-
-    async def get(self, schedule_id: str) -> Schedule | None:
-        """Return a schedule, if it exists. Raises `WireError` if it cannot be read."""
-        ...
-
-    async def swap(self, schedule_id: str, revision: str, new: Schedule | None) -> bool:
-        """Replace a schedule if it still has this revision, and return whether it is `new` now. Idempotent.
-
-        An empty revision creates the schedule, and `None` deletes it.
-        """
-        ...
-
-    async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
-        """Return `wake` and the id of a service's schedules, the earliest first, up to `until`. Both are Unix times."""
-        ...
-
-    async def ids(self, after: str, limit: int) -> list[str]:
-        """Return the ids that follow `after`, in alphabetical order."""
-        ...
-
-
 def service_of(schedule_id: str) -> str:
     """Return the name of the service that a schedule belongs to."""
     return schedule_id.partition("/")[0]
 
 
-# -- in memory
-
-
-class ScheduleTable:
-    """The schedules that all clients of a `Keyspace` share."""
-
-    def __init__(self) -> None:
-        self.bodies: dict[str, bytes] = {}
-        self.wakes: dict[str, dict[str, float]] = {}
-        """By service and id."""
-        self._journal: Journal | None = None
-
-    def keep(self, journal: Journal) -> None:
-        """Restore the schedules of the last process, and save them from now on."""
-        for _, body in journal.entries.pop("schedule", {}).values():
-            self.put(decode(body, Schedule))
-        self._journal = journal
-
-    def get(self, schedule_id: str) -> Schedule | None:
-        body = self.bodies.get(schedule_id)
-        return None if body is None else decode(body, Schedule)
-
-    def put(self, schedule: Schedule) -> None:
-        body = self.bodies[schedule.id] = encode(schedule)
-        self.wakes.setdefault(service_of(schedule.id), {})[schedule.id] = schedule.wake.timestamp()
-        if self._journal is not None:
-            self._journal.put("schedule", schedule.id, body)
-
-    def delete(self, schedule_id: str) -> None:
-        self.bodies.pop(schedule_id, None)
-        self.wakes.get(service_of(schedule_id), {}).pop(schedule_id, None)
-        if self._journal is not None:
-            self._journal.drop("schedule", schedule_id)
-
-
-class MemorySchedules:
-    """One client's access to the `ScheduleTable`. Implements `ScheduleStore`."""
-
-    def __init__(
-        self, table: ScheduleTable, reach: Callable[..., Awaitable[object]], saved: Callable[[], Awaitable[None]]
-    ) -> None:
-        self._table = table
-        self._reach = reach
-        self._saved = saved
-
-    async def get(self, schedule_id: str) -> Schedule | None:
-        await self._reach()
-        return self._table.get(schedule_id)
-
-    async def swap(self, schedule_id: str, revision: str, new: Schedule | None) -> bool:
-        await self._reach(storing=new is not None)
-        known = self._table.get(schedule_id)
-        if (known.revision if known else "") not in (revision, new.revision if new else ""):
-            return False
-        if new is None:
-            self._table.delete(schedule_id)
-        else:
-            self._table.put(new)
-        await self._saved()
-        return True
-
-    async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
-        await self._reach()
-        wakes = self._table.wakes.get(service, {})
-        return heapq.nsmallest(limit, ((wake, each) for each, wake in wakes.items() if wake <= until))
-
-    async def ids(self, after: str, limit: int) -> list[str]:
-        await self._reach()
-        return heapq.nsmallest(limit, (each for each in self._table.bodies if each > after))
-
-
-# -- on Redis
-
 _STATE: Final = "fog:schedule:state:"
 _WAKE: Final = "fog:schedule:wake:"
 _IDS: Final = "fog:schedule:ids"
 
-_GET: Final = "return redis.call('HGET', KEYS[1], 'body')"
-_UPCOMING: Final = "return redis.call('ZRANGE', KEYS[1], '-inf', ARGV[1], 'BYSCORE', 'LIMIT', 0, ARGV[2], 'WITHSCORES')"
-_PAGE: Final = "return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '+', 'BYLEX', 'LIMIT', 0, ARGV[2])"
-_SWAP: Final = """
+_GET: Final = LuaScript("return redis.call('HGET', KEYS[1], 'body')")
+
+_UPCOMING: Final = LuaScript(
+    "return redis.call('ZRANGE', KEYS[1], '-inf', ARGV[1], 'BYSCORE', 'LIMIT', 0, ARGV[2], 'WITHSCORES')"
+)
+
+_PAGE: Final = LuaScript("return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '+', 'BYLEX', 'LIMIT', 0, ARGV[2])")
+
+_SWAP: Final = LuaScript("""
 -- KEYS: state, wake, ids. ARGV: id, old revision, new revision (empty: delete), body, wake. Returns 0 after another
 -- client's write. The new revision is accepted, too, because the script runs again when its answer was lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
@@ -237,31 +144,31 @@ else
   redis.call('ZADD', KEYS[3], 0, ARGV[1])
 end
 return 1
-"""
+""")
 
 
-class RedisSchedules:
-    """Implements `ScheduleStore`.
-
-    Args:
-        run: runs a script. It takes a description for errors, the script, its keys and its arguments.
-    """
-
-    def __init__(self, run: Callable[[str, str, list[str], list[Any]], Awaitable[Any]]) -> None:
-        self._run = run
+class ScheduleStore(Operations):
+    """The schedules of all services."""
 
     async def get(self, schedule_id: str) -> Schedule | None:
-        body = await self._run("read a schedule", _GET, [_STATE + schedule_id], [])
+        """Return a schedule, if it exists. Raises `WireError` if it cannot be read."""
+        body = await self.transport.run("read a schedule", _GET, [_STATE + schedule_id], [])
         return decode(body, Schedule) if body else None
 
     async def swap(self, schedule_id: str, revision: str, new: Schedule | None) -> bool:
+        """Replace a schedule if it still has this revision, and return whether it is `new` now. Idempotent.
+
+        An empty revision creates the schedule, and `None` deletes it.
+        """
         keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS]
         content = [""] if new is None else [new.revision, encode(new), new.wake.timestamp()]
-        return bool(await self._run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
+        return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
-        found = await self._run("read the due schedules", _UPCOMING, [_WAKE + service], [until, limit])
+        """Return `wake` and the id of a service's schedules, the earliest first, up to `until`. Both are Unix times."""
+        found = await self.transport.run("read the due schedules", _UPCOMING, [_WAKE + service], [until, limit])
         return [(float(wake), each.decode()) for each, wake in zip(found[::2], found[1::2], strict=True)]
 
     async def ids(self, after: str, limit: int) -> list[str]:
-        return [each.decode() for each in await self._run("list the schedules", _PAGE, [_IDS], [after, limit])]
+        """Return the ids that follow `after`, in alphabetical order."""
+        return [each.decode() for each in await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit])]

@@ -21,8 +21,8 @@ from fogactors.errors import StoreError
 from fogactors.messages import UTC, Count, ErrorInfo, TaskMessage, TaskState, Text
 from fogactors.ranges import Count as Positive
 from fogactors.ranges import Delay
+from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
-from fogactors.store.types import Store
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0

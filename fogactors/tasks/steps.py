@@ -20,7 +20,7 @@ import anyio.to_thread
 from fogactors.bridge import LoopCall, in_event_loop
 from fogactors.calls import BAD_VALUE, Decoder, Function, reason, to_json
 from fogactors.errors import StoreError, StoreUnavailable, TaskDefinitionError, TaskResultError
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process
 from fogactors.tasks.threads import ThreadScope

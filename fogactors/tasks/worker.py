@@ -9,7 +9,7 @@ from typing import Any, Final
 from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
 from fogactors.messages import Command
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.budget import MemoryBudget

@@ -20,6 +20,7 @@ another task was waited for. Only rates and idempotency keys go by the system's 
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -38,8 +39,8 @@ from fogactors.messages import TaskResult
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles import ROLES, RoleContext, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
-from fogactors.store import Keyspace, MemoryStore, Store
-from fogactors.store.connect import embedded_store
+from fogactors.store import Store, local_store
+from fogactors.store.connect import register_keyspace
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.deadletter import DlqConfig
@@ -58,6 +59,7 @@ from fogactors.testing.clock import SkewedClock
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
+from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import DLQ_STREAM
@@ -76,7 +78,7 @@ class Fog:
 
     actors: ActorSystem
     broker: MemoryBroker
-    store: Keyspace
+    store: KitKeyspace
     submitter: Submitter
     recorder: EventRecorder
     bus: MemoryBus
@@ -128,7 +130,7 @@ class Fog:
         # Its time stops at the end. Otherwise runs that take longer than their interval would never let this return.
         scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.store, lambda: min(self.now(), end)))
         while True:
-            await scheduler.tick(self.store.schedules.bodies)
+            await scheduler.tick(await scheduler.store.schedules.ids("", sys.maxsize))
             schedules = await scheduler.client.list()
             if failed := next((each for each in schedules if each.error), None):
                 raise AssertionError(f"schedule {failed.id}: cannot submit runs: {failed.error}")
@@ -174,7 +176,7 @@ class Fog:
         """End one role, e.g. `tier-executor-light`, as a crash of its process would: its connection is cut, and what an
         executor had in hand is held against it. Raises `ValueError` when there is no connection of this name."""
         cut = self.cut(role, reason)
-        self.store.bury(f"{NODE}/{role.removeprefix('tier-executor-')}")
+        self.store.mark_crashed(f"{NODE}/{role.removeprefix('tier-executor-')}")
         return cut
 
     def cut(self, role: str, reason: str = "cut by the test") -> int:
@@ -248,7 +250,6 @@ async def fog(
     async with MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None) as broker:
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
         url = register_broker(broker)
-        keyspace = embedded_store(url)
 
         def skip_for_rate(seconds: float) -> bool:
             # An executor holds a task during a short wait, so the broker would never be at rest.
@@ -258,7 +259,8 @@ async def fog(
             broker.clock_moved()
             return True
 
-        keyspace.skipped_s, keyspace.skip = lambda: clock.skew_s, skip_for_rate
+        keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate)
+        register_keyspace(url, keyspace)
 
         def make_bus(name: str) -> Bus:
             return wrap_bus(name, MemoryBus(broker, name=name, max_body=max_body))
@@ -267,7 +269,7 @@ async def fog(
             node=NODE,
             tiers=Tiers(tiers),
             registry=registry,
-            store=wrap_store(MemoryStore(keyspace)),
+            store=wrap_store(local_store(keyspace)),
             make_bus=make_bus,
             make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s, timings=timings),
             executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **settings),
@@ -285,7 +287,7 @@ async def fog(
         await bus.open()
         async with (
             Submitter(
-                bus, MemoryStore(keyspace), context.tiers, publish_timeout_s=1.0, now=clock.now, timings=timings
+                bus, local_store(keyspace), context.tiers, publish_timeout_s=1.0, now=clock.now, timings=timings
             ) as submitter,
             ActorSystem(events=events, rng=random.Random(seed)) as actors,  # noqa: S311 - jitter
         ):

@@ -22,8 +22,8 @@ from fogactors.ops.dlq import Selection, find
 from fogactors.ops.queues import QueueState
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
+from fogactors.store import CLUSTER_MASTER, Store
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import CLUSTER_MASTER, Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature

@@ -27,7 +27,7 @@ from fogactors.listener import accepting, bind
 from fogactors.roles import CONSOLE
 from fogactors.roles.base import controlled, with_link
 from fogactors.runtime.program import Program
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.web.access import Access
 from fogactors.web.monitor import Monitor
 from fogactors.web.site import ConsoleApp

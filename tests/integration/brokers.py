@@ -22,8 +22,8 @@ from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.messages import ClusterChange
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
-from fogactors.store import CLUSTER_MEMBERS
-from fogactors.store.client import RedisStore
+from fogactors.store import CLUSTER_MEMBERS, Store
+from fogactors.store.connect import make_store
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import PASSWORD, Node, Place
 from tests.integration.enter import folder_of_nodes
@@ -177,8 +177,8 @@ class Brokers:
             return set(await store.members(CLUSTER_MEMBERS))
 
     @asynccontextmanager
-    async def store(self) -> AsyncIterator[RedisStore]:
-        store = RedisStore(self.redis.url)
+    async def store(self) -> AsyncIterator[Store]:
+        store = make_store(self.redis.url, "test")
         try:
             yield store
         finally:

@@ -21,8 +21,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.bus import Bus, Message
 from fogactors.messages import DeadLetter, TaskResult
-from fogactors.store import Store
-from fogactors.store.types import done_channel
+from fogactors.store import Store, done_channel
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
 from fogactors.tasks.times import utc_now

@@ -22,7 +22,7 @@ from fogactors.bus import Bus
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, Events
 from fogactors.roles import ROLES
-from fogactors.store.client import RedisStore
+from fogactors.store.connect import make_store
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.times import utc_now
 from tests.support.crash import Call, Mortal, When, crash_at
@@ -94,7 +94,7 @@ async def live(order: Order) -> None:
     events = Events()
     events.subscribe(see)
     context = context_of(
-        process.store(RedisStore(order.redis_url)), make_bus, now=lambda: EPOCH + (utc_now() - order.zero)
+        process.store(make_store(order.redis_url, "test")), make_bus, now=lambda: EPOCH + (utc_now() - order.zero)
     )
     async with ActorSystem(events=events) as actors:
         for tree in ROLES[order.role].trees(context, ("light",)):

@@ -28,7 +28,7 @@ from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.ops import migrate
 from fogactors.ops.migrate import Moved, Step, take_step
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, local_store
 from fogactors.store.flows import END, FlowHead, Node
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
@@ -49,7 +49,7 @@ class Up:
 
     def __init__(self, broker: MemoryBroker, services: Services) -> None:
         self.broker, self.store, self.services = broker, Keyspace(), services
-        self.bus, self.store_client = MemoryBus(broker), MemoryStore(self.store)
+        self.bus, self.store_client = MemoryBus(broker), local_store(self.store)
 
     async def move(self, part: Literal["store", "queues", "letters"], after: int | None = None) -> Moved:
         step = Step(part=part, to=self.services.amqp_url, store=self.services.redis_url, after=after)

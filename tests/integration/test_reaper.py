@@ -21,7 +21,7 @@ from msgspec import Raw
 from fogactors.bus import Message
 from fogactors.bus.base import Bus
 from fogactors.messages import DeadLetter, DeadLetterUpdate
-from fogactors.store.client import RedisStore
+from fogactors.store import Store
 from fogactors.tasks.deadletter import UPDATE_TYPE, publish_dead_letter
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
@@ -37,7 +37,7 @@ AHEAD = 2
 
 
 @asynccontextmanager
-async def own_index(fog: Fog) -> AsyncIterator[RedisStore]:
+async def own_index(fog: Fog) -> AsyncIterator[Store]:
     server = RedisServer()
     try:
         await server.start()
@@ -64,7 +64,7 @@ def unbound(services: Services, exchange: str) -> Iterator[None]:
         services.api("POST", place, {"routing_key": ""})
 
 
-async def in_index(store: RedisStore, id_: str, **wanted: object) -> None:
+async def in_index(store: Store, id_: str, **wanted: object) -> None:
     async def there() -> bool:
         entry = await store.letters.get(id_)
         return entry is not None and all(getattr(entry, key) == value for key, value in wanted.items())

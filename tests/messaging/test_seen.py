@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from fogactors.messaging.subscriber import Deduplicator
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, local_store
 from fogactors.testing import FakeClock
 
 pytestmark = pytest.mark.asyncio
@@ -20,7 +20,7 @@ def seen(
     window_s: float = 60,
     most: int = 100,
 ) -> Deduplicator:
-    store = None if keyspace is None else MemoryStore(keyspace)
+    store = None if keyspace is None else local_store(keyspace)
     return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), most=most)
 
 
@@ -50,7 +50,7 @@ async def test_without_a_window_nothing_is_remembered():
 
 async def test_processes_share_handled_events_through_the_store():
     store = Keyspace()
-    one, two, other_group = seen(store), seen(store), Deduplicator("event b", 60, MemoryStore(store))
+    one, two, other_group = seen(store), seen(store), Deduplicator("event b", 60, local_store(store))
     assert not await one.handled("e")
     one.leave("e")  # its handler failed, or its process died
     assert not await two.handled("e")
@@ -62,10 +62,10 @@ async def test_processes_share_handled_events_through_the_store():
 async def test_an_unavailable_store_lets_duplicates_through_and_stops_nothing():
     store = Keyspace()
     one, two = seen(store), seen(store)
-    store.away = True
+    store.unavailable = True
     assert not await one.handled("e")
     await one.mark("e")
     assert await one.handled("e")
     assert not await two.handled("e")
-    store.away = False
+    store.unavailable = False
     assert not await two.handled("e")  # the store was never told, or is not asked again yet

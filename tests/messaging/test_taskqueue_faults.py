@@ -291,7 +291,7 @@ async def test_without_an_available_store_tasks_run_and_keys_are_refused():
     async with TaskQueue(url, "t", events=Events()) as queue:
         got = Got()
         queue.register_handler("t", got.hear)
-        embedded_store(url).away = True
+        embedded_store(url).unavailable = True
         with pytest.raises(StoreUnavailable):
             await queue.submit("t", 1, idempotency_key="k")
         assert await queue.size() == 0
@@ -302,7 +302,7 @@ async def test_without_an_available_store_tasks_run_and_keys_are_refused():
             await handle.cancel()
         pending = embedded_broker(url).depths()["results.pending"]
         await eventually(lambda: embedded_broker(url).depths()["results.pending"].ready == 1, f"it waits: {pending}")
-        embedded_store(url).away = False
+        embedded_store(url).unavailable = False
         await queue.submit("t", 3, idempotency_key="k")
         await got.wait(2)
         assert [task.data for task in got.all] == [2, 3]

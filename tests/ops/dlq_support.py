@@ -12,10 +12,11 @@ from msgspec import Raw
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, TaskMessage
 from fogactors.ops.dlq import Operator, Selection
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import local_store
 from fogactors.store.clock import Clock
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_dead_letter
+from fogactors.testing.store import KitKeyspace
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.topology import DLQ_STREAM
 
@@ -50,8 +51,8 @@ class Desk:
     def __init__(self, broker: MemoryBroker, bus: MemoryBus) -> None:
         self.broker = broker
         self.bus = bus
-        self.store = Keyspace()
-        self.store_client = MemoryStore(self.store, Frozen())
+        self.store = KitKeyspace()
+        self.store_client = local_store(self.store, Frozen())
         self.index = self.store_client.letters
         self.told: list[str] = []
 

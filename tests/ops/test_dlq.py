@@ -175,7 +175,7 @@ async def test_a_connection_that_is_lost_ends_it_and_what_was_done_is_marked():
 async def test_a_store_that_is_away_ends_it_before_anything_is_published():
     async with desk() as here:
         await here.park(letter_of("a"))
-        here.store.away = True
+        here.store.unavailable = True
         with pytest.raises(StoreUnavailable):
             await here.operator().replay(EVERYTHING)
         assert await here.tasks() == []

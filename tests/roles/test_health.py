@@ -33,13 +33,13 @@ def facts(health):
 async def test_readiness_follows_the_state_of_the_store():
     health = Health()
     async with any_fog(roles=()) as system:
-        from fogactors.store import MemoryStore
+        from fogactors.store import local_store
 
-        await system.actors.start(store_watch(MemoryStore(system.store), health, interval_s=0.01))
+        await system.actors.start(store_watch(local_store(system.store), health, interval_s=0.01))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")
-        system.store.away = True
+        system.store.unavailable = True
         await eventually(lambda: "cannot be reached" in facts(health)["redis"], "it is away")
-        system.store.away = False
+        system.store.unavailable = False
         await eventually(lambda: facts(health)["redis"] == "ok", "it is back")
         system.store.full = True
         await eventually(lambda: "takes no writes" in facts(health)["redis"], "it answers, and is full")

@@ -10,11 +10,13 @@ from msgspec import Raw
 
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
+from fogactors.messages import Heartbeat
 from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
+from fogactors.wire.codec import decode
 from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
@@ -33,6 +35,11 @@ async def freeze(seconds: float) -> None:
 @task(registry=registry)
 async def hold(seconds: float) -> None:
     await anyio.sleep(seconds)
+
+
+def stored_heartbeats(system) -> list[Heartbeat]:
+    bodies = system.store.execute("MGET", *system.store.keys("fog:beat:*"))
+    return [decode(body, Heartbeat) for body in bodies if body]
 
 
 class Watched:
@@ -101,15 +108,15 @@ def during(beats):
 async def test_a_node_writes_heartbeats():
     async with fog() as (system, watched):
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
-        [beat] = system.store.beats()
+        [beat] = stored_heartbeats(system)
         assert (beat.node, beat.role) == ("node", "tier-executor-light")
         assert beat.lag_s < 1
 
 
 async def test_an_orderly_stop_deletes_the_heartbeat():
     async with fog(ttl_s=600.0) as (system, _):
-        await eventually(system.store.beats, "a beat")
-    assert system.store.beats() == []
+        await eventually(lambda: stored_heartbeats(system), "a beat")
+    assert stored_heartbeats(system) == []
 
 
 async def test_a_heartbeat_reports_the_capacity_and_the_load_of_executors():
@@ -137,7 +144,7 @@ async def test_a_heartbeat_names_the_roles_of_its_process(roles, name):
     """Several processes on one node must not overwrite each other's heartbeats."""
     async with fog(roles=roles) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
-        assert {beat.role for beat in system.store.beats()} == {name}
+        assert {beat.role for beat in stored_heartbeats(system)} == {name}
 
 
 async def test_the_first_heartbeat_with_a_capacity_is_sent_at_once():
@@ -151,7 +158,7 @@ async def test_heartbeat_names_unknown_tasks_while_they_wait():
     async with any_fog(roles=roles, heartbeat=config, unknown_for_s=3600, skip_delays=False) as system:
 
         def reported():
-            return [beat.unknown for beat in system.store.beats()]
+            return [beat.unknown for beat in stored_heartbeats(system)]
 
         handle = await system.submitter.submit_raw("new", Raw(b"{}"))
         await eventually(lambda: reported() == [("new",)], "a beat with the name")
@@ -168,9 +175,9 @@ async def test_a_node_without_executors_reports_no_capacity():
 async def test_a_broker_node_has_a_heartbeat_while_it_is_up():
     node = ["rabbit@rabbitmq1"]
     async with fog(roles=("heartbeat",), broker_node=lambda: node[0], ttl_s=0.5) as (system, watched):
-        await eventually(lambda: system.store.broker_beats() == {"rabbit@rabbitmq1"}, "the broker's beat")
+        await eventually(lambda: system.store.keys("rabbitmq:node:rabbit@rabbitmq1:heartbeat"), "the broker's beat")
         node[0] = ""
-        await eventually(lambda: not system.store.broker_beats(), "the broker's beat runs out")
+        await eventually(lambda: not system.store.keys("rabbitmq:node:*"), "the broker's beat runs out")
         count = len(watched.beats)
         await eventually(lambda: len(watched.beats) > count, "the process beats on")
 
@@ -178,7 +185,7 @@ async def test_a_broker_node_has_a_heartbeat_while_it_is_up():
 async def test_a_node_without_a_broker_writes_no_broker_heartbeat():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
-        assert system.store.broker_beats() == frozenset()
+        assert system.store.keys("rabbitmq:node:*") == []
 
 
 async def test_a_second_of_blocking_code_stops_neither_heartbeats_nor_connections():
@@ -226,11 +233,11 @@ async def test_heartbeats_stop_while_the_loop_is_dead():
 async def test_an_unavailable_store_and_its_recovery_are_reported_once_each():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
-        system.store.away = True
+        system.store.unavailable = True
         event = await system.recorder.wait_for(HeartbeatLost)
         assert "cannot be reached" in event.error
         count = len(watched.beats)
-        system.store.away = False
+        system.store.unavailable = False
         await system.recorder.wait_for(HeartbeatRecovered)
         await eventually(lambda: len(watched.beats) > count + 2, "it beats again")
         assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1

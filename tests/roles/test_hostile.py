@@ -19,8 +19,8 @@ from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
 from fogactors.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
 from fogactors.role_config import MetricsConfig
-from fogactors.store import MemoryStore, Store
-from fogactors.store.client import RedisStore
+from fogactors.store import Store, local_store
+from fogactors.store.connect import make_store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE
 from fogactors.testing.kit import Fog, fog
@@ -145,13 +145,13 @@ def _id_in(kind: type[Struct], message: Message) -> str | None:
 @asynccontextmanager
 async def in_memory(port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
     async with system(port) as fog_:
-        yield fog_, fog_.bus, MemoryStore(fog_.store)
+        yield fog_, fog_.bus, local_store(fog_.store)
 
 
 @asynccontextmanager
 async def on_services(services: Services, port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
     """The same roles, on a real broker and a real store."""
-    store = RedisStore(services.redis_url)
+    store = make_store(services.redis_url, "test")
     bus = AmqpBus(services.amqp_url, name="test")
     await bus.open()
     try:

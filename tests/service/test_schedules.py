@@ -14,7 +14,7 @@ from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.ops.queues import set_paused
 from fogactors.roles.metrics.totals import Totals
-from fogactors.store.connect import embedded_store
+from fogactors.store.connect import make_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult
@@ -171,7 +171,7 @@ async def test_a_run_whose_result_has_expired_does_not_count_as_unfinished():
     shop = Shop()
     async with shop.testing() as fog:
         await live(fog, 1800, fog.scheduler)
-        await eventually(lambda: bool(fog.store.entries("results")), "the result")
+        await eventually(lambda: bool(fog.store.keys("fog:result:*")), "the result")
         await live(fog, 20, fog.scheduler)
         fog.store.expire_now("results")
         await live(fog, HOUR_S, fog.scheduler)
@@ -212,10 +212,9 @@ async def test_a_draining_worker_claims_nothing_and_notes_the_end_of_its_last_ru
         await anyio.sleep(1.5)
 
     async with service:
-        table = embedded_store(url).schedules
         with anyio.fail_after(10):
             await began.wait()
-    assert table.get("shop/longer_than_its_interval").last.state == "succeeded"
+    assert (await make_store(url, "test").schedules.get("shop/longer_than_its_interval")).last.state == "succeeded"
 
 
 # -- failures
@@ -260,7 +259,8 @@ async def test_the_second_copy_of_a_limited_run_does_not_wait_for_a_permit():
 async def test_an_unreadable_schedule_is_listed_with_its_error_beside_the_others():
     shop = Shop()
     async with shop.testing() as fog:
-        fog.store.schedules.bodies["shop/newer"] = b"{}"
+        fog.store.execute("HSET", "fog:schedule:state:shop/newer", "body", "{}")
+        fog.store.execute("ZADD", "fog:schedule:ids", 0, "shop/newer")
         newer, report = await shop.schedules.list()
         assert "cannot be read" in newer.error
         assert (newer.id, report.id, report.error) == ("shop/newer", "shop/report", "")
@@ -269,9 +269,9 @@ async def test_an_unreadable_schedule_is_listed_with_its_error_beside_the_others
 async def test_an_unavailable_store_is_logged_once_and_delays_the_run():
     shop = Shop()
     async with shop.testing() as fog:
-        fog.store.away = True
+        fog.store.unavailable = True
         await live(fog, HOUR_S, fog.scheduler)
-        fog.store.away = False
+        fog.store.unavailable = False
         await fog.run_schedules()
         assert (shop.ran, len(fog.recorder.of(ScheduleFailed))) == ([1], 1)
 
@@ -291,7 +291,7 @@ async def test_a_run_that_cannot_be_published_shows_why_and_waits_for_a_repair()
 async def test_workers_restore_their_schedules_in_a_store_that_has_lost_them():
     async with Shop().testing() as fog:
         await live(fog, HOUR_S, fog.scheduler)
-        fog.store.schedules.delete("shop/report")
+        fog.store.delete("fog:schedule:*")
         await live(fog, HOUR_S, fog.scheduler)
         assert submitted(fog) == ["01:00", "02:00"]
 

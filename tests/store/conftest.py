@@ -1,4 +1,4 @@
-"""Run each contract test with every implementation of `Store` in `HARNESSES`."""
+"""Run each contract test with every transport in `HARNESSES`."""
 
 import os
 from collections.abc import AsyncIterator, Iterator
@@ -14,12 +14,10 @@ import redis
 from anyio.from_thread import start_blocking_portal
 
 from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.bus.embedded.server import serve
-from fogactors.messaging.session import Session
-from fogactors.messaging.store_client import ServedStore
-from fogactors.messaging.store_server import serving_store
-from fogactors.store import Keyspace, MemoryStore, Store
-from fogactors.store.client import RedisStore
+from fogactors.store import Store, local_store
+from fogactors.store.connect import make_store
+from fogactors.store.embedded.server import serve
+from fogactors.testing.store import KitKeyspace
 from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
 from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail
 from tests.store.walled import AclRedis
@@ -30,10 +28,10 @@ class MemoryHarness:
 
     def __init__(self) -> None:
         self.now = 1000.0
-        self.store = Keyspace(lambda: self.now)
+        self.store = KitKeyspace(lambda: self.now)
 
     def client(self) -> Store:
-        return MemoryStore(self.store)
+        return local_store(self.store)
 
     async def advance(self, seconds: float) -> None:
         """Let the store's time pass; on Redis, by waiting."""
@@ -41,9 +39,7 @@ class MemoryHarness:
 
     async def wipe(self) -> None:
         """Delete everything."""
-        for what in ("results", "leases", "beats", "broker_beats", "claims", "cancelled", "attempts"):
-            self.store.expire_now(what)
-        self.store.letters.wipe()
+        self.store.delete("*")
 
 
 class RedisHarness:
@@ -73,7 +69,7 @@ class RedisHarness:
     def client(self) -> Store:
         url = urlsplit(self.url)
         netloc = f"{self._user.name}:{self._user.password}@{url.netloc.rpartition('@')[2]}"
-        return RedisStore(url._replace(netloc=netloc).geturl())
+        return make_store(url._replace(netloc=netloc).geturl(), "test")
 
     async def advance(self, seconds: float) -> None:
         await anyio.sleep(seconds)
@@ -94,15 +90,11 @@ class ServedHarness(MemoryHarness):
     @asynccontextmanager
     async def _serve(self) -> AsyncIterator[str]:
         broker = embedded_broker()
-        async with (
-            Session.open("memory://", "store") as session,
-            serve(broker, password="secret") as (host, port),
-            serving_store(session, self.store),
-        ):
+        async with serve(broker, self.store, password="secret") as (host, port):
             yield f"amqp://user:secret@{host}:{port}"
 
     def client(self) -> Store:
-        return ServedStore(self._url)
+        return make_store(self._url, "test")
 
     async def wipe(self) -> None:
         await anyio.to_thread.run_sync(self._portal.call, super().wipe)

@@ -10,7 +10,8 @@ from typing import TypeVar
 
 import anyio
 
-from fogactors.store.client import RedisStore
+from fogactors.store import Store
+from fogactors.store.connect import make_store
 from tests.services import RedisServer
 from tests.support.proxy import TcpProxy
 
@@ -28,9 +29,9 @@ async def quiet() -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def client(url: str) -> AsyncIterator[RedisStore]:
+async def client(url: str) -> AsyncIterator[Store]:
     async with quiet():
-        store = RedisStore(url)
+        store = make_store(url, "test")
         try:
             yield store
         finally:
@@ -38,7 +39,7 @@ async def client(url: str) -> AsyncIterator[RedisStore]:
 
 
 @asynccontextmanager
-async def far(server: RedisServer) -> AsyncIterator[tuple[RedisStore, TcpProxy]]:
+async def far(server: RedisServer) -> AsyncIterator[tuple[Store, TcpProxy]]:
     """Yield a connected client, and the proxy to its server."""
     async with (
         TcpProxy.to("127.0.0.1", server.port) as proxy,

@@ -7,7 +7,7 @@ from msgspec import Raw
 
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, Store, local_store
 from fogactors.store.flows import END, PAGE, START, FlowHead, FlowState, Node, ReadyStep, ResultPage, Taken
 
 pytestmark = pytest.mark.asyncio
@@ -142,15 +142,15 @@ async def test_pages_are_limited_by_count_and_by_size(store):
 
 
 async def test_the_journal_keeps_a_flow_until_it_expires(tmp_path):
-    def restored(journal: Journal) -> MemoryStore:
+    def restored(journal: Journal) -> Store:
         keyspace = Keyspace()
         keyspace.keep(journal)
-        return MemoryStore(keyspace)
+        return local_store(keyspace)
 
     async with Journal.open(tmp_path) as journal:
         store = restored(journal)
         await store.flows.add(HEAD, joined(3), 60)
-        await take(store)
+        await store.flows.take(ID, 10, lease_s=0)
         await store.flows.confirm(ID, [1])
         await store.record(result(2))
     async with Journal.open(tmp_path) as journal:
@@ -163,4 +163,4 @@ async def test_the_journal_keeps_a_flow_until_it_expires(tmp_path):
     async with Journal.open(tmp_path) as journal:
         assert await restored(journal).flows.state(ID) is None
     async with Journal.open(tmp_path) as journal:
-        assert "flow" not in journal.entries
+        assert list(journal.entries) == ["string"]

@@ -20,9 +20,9 @@ from fogactors.store import (
     AttemptStart,
     Lease,
     ParkedLetter,
+    Store,
     done_channel,
 )
-from fogactors.store.client import RedisStore
 from fogactors.store.limits import Permit
 from fogactors.wire.access import ACCESS_ROLES
 from tests.store import test_contract_flows as flows
@@ -86,7 +86,7 @@ for operation, roles in {
     MAY |= {role: MAY[role] | {operation} for role in roles}
 
 
-def operations(store: RedisStore) -> dict[str, Callable[[], Awaitable[object]]]:
+def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
     lease = Lease(CLUSTER_MASTER, NODE, 1, 600)
 
     async def listen(channel: str) -> None:

@@ -10,8 +10,7 @@ import pytest
 import pytest_asyncio
 
 from fogactors.errors import LeaseLost
-from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
-from fogactors.store.client import RedisStore
+from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, Store
 from tests.services import RedisServer
 from tests.store.beats import write_broker_beat
 from tests.store.far import client, far, lose_the_answer
@@ -22,14 +21,14 @@ ONE, TWO = "rabbit@rabbitmq1", "rabbit@rabbitmq2"
 
 
 @pytest_asyncio.fixture
-async def store(server: RedisServer) -> AsyncIterator[RedisStore]:
+async def store(server: RedisServer) -> AsyncIterator[Store]:
     async with client(server.url) as store:
-        await store._client.flushdb()
+        await store.transport._client.flushdb()
         yield store
 
 
-async def test_cluster_keys_keep_the_names_of_the_old_scheduler(store: RedisStore):
-    redis = store._client
+async def test_cluster_keys_keep_the_names_of_the_old_scheduler(store: Store):
+    redis = store.transport._client
     await store.acquire(CLUSTER_MASTER, ONE, 90)
     await store.join(CLUSTER_MEMBERS, ONE)
     write_broker_beat(store, ONE, 90)
@@ -41,9 +40,9 @@ async def test_cluster_keys_keep_the_names_of_the_old_scheduler(store: RedisStor
     assert others == {"fog:fence:rabbitmq:cluster:master"}
 
 
-async def test_a_member_whose_own_script_writes_the_heartbeat_stays(store: RedisStore):
-    await store._client.sadd("rabbitmq:cluster:members", ONE, TWO)
-    await store._client.set(f"rabbitmq:node:{ONE}:heartbeat", int(time.time()), ex=90)
+async def test_a_member_whose_own_script_writes_the_heartbeat_stays(store: Store):
+    await store.transport._client.sadd("rabbitmq:cluster:members", ONE, TWO)
+    await store.transport._client.set(f"rabbitmq:node:{ONE}:heartbeat", int(time.time()), ex=90)
     lease = await store.acquire(CLUSTER_MASTER, ONE, 90)
     assert await store.expire_members(lease, 0) == [TWO]
 

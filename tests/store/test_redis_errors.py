@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from fogactors.errors import StoreUnavailable
-from fogactors.store.client import _ignore_errors, _translated
+from fogactors.store.redis import _ignore_errors, _translated
 
 
 def write_with(guard: AbstractContextManager[None], writer: asyncio.StreamWriter) -> None:

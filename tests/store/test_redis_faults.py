@@ -13,9 +13,8 @@ from msgspec import structs
 
 from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
-from fogactors.store.client import RedisStore
+from fogactors.store import Store, done_channel
 from fogactors.store.dlq import ParkedLetter
-from fogactors.store.types import done_channel
 from tests.services import RedisServer
 from tests.store.beats import write_beat, write_broker_beat
 from tests.store.far import client, far, lose_the_answer
@@ -34,7 +33,7 @@ def result(task_id: str = "") -> TaskResult:
     return TaskResult(task_id=task_id or f"me{uuid4().hex[:6]}-1", name="t", state="succeeded", finished=AT)
 
 
-def everything(store: RedisStore) -> dict:
+def everything(store: Store) -> dict:
     async def listen() -> None:
         async with store.listen("c"):
             pass
@@ -71,7 +70,7 @@ def everything(store: RedisStore) -> dict:
     }
 
 
-async def all_fail(store: RedisStore, error: type[Exception], within_s: float) -> dict[str, str]:
+async def all_fail(store: Store, error: type[Exception], within_s: float) -> dict[str, str]:
     """Call every method concurrently, and return their errors."""
     said: dict[str, str] = {}
 
@@ -88,7 +87,7 @@ async def all_fail(store: RedisStore, error: type[Exception], within_s: float) -
     return said
 
 
-async def all_work(store: RedisStore) -> None:
+async def all_work(store: Store) -> None:
     for call in everything(store).values():
         await call()
 
@@ -298,7 +297,7 @@ async def test_a_full_store_refuses_writes_and_answers_reads(server: RedisServer
         mine, name = result(), f"lease-{uuid4().hex}"
         await store.record(mine)
         lease = await store.acquire(name, "n1", 60)
-        await store._client.config_set("maxmemory", "1kb")
+        await store.transport._client.config_set("maxmemory", "1kb")
         try:
             writes = ("record", "cancel", "claim", "confirm", "mark", "acquire", "join", "beat", "broker_beat")
             for write in ("check_writable", *writes):
@@ -312,7 +311,7 @@ async def test_a_full_store_refuses_writes_and_answers_reads(server: RedisServer
             await store.release(lease)
             assert await store.beats() == []
         finally:
-            await store._client.config_set("maxmemory", "0")
+            await store.transport._client.config_set("maxmemory", "0")
         await all_work(store)
 
 

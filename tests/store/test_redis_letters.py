@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pytest
 import pytest_asyncio
 
 from fogactors.messages import DeadLetterUpdate, TaskResult
-from fogactors.store import Claim, Keyspace, MemoryStore, ParkedLetter, done_channel
-from fogactors.store.client import RedisStore
-from fogactors.store.redis_letters import KEYS
+from fogactors.store import Claim, ParkedLetter, Store, done_channel
+from fogactors.store.dlq import KEYS
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 
@@ -25,13 +23,13 @@ CANCELLED = TaskResult(task_id="me-1", name="t", state="cancelled", finished=AT)
 
 
 @pytest_asyncio.fixture
-async def store(server: RedisServer) -> AsyncIterator[RedisStore]:
+async def store(server: RedisServer) -> AsyncIterator[Store]:
     async with client(server.url) as store:
-        await store._client.flushdb()
+        await store.transport._client.flushdb()
         yield store
 
 
-async def ids(store: RedisStore) -> list[str]:
+async def ids(store: Store) -> list[str]:
     return [letter.id async for found in store.letters.scan(2) for letter in found]
 
 
@@ -50,50 +48,21 @@ async def test_repeated_scripts_return_the_same_answers(server: RedisServer):
         assert await ids(store) == ["a", "c"]
 
 
-async def test_flushed_scripts_are_loaded_again(store: RedisStore):
+async def test_flushed_scripts_are_loaded_again(store: Store):
     assert await store.letters.apply(None, LETTERS[:1], 0) == 0
-    await store._client.script_flush()
+    await store.transport._client.script_flush()
     assert await store.letters.apply(0, LETTERS[1:], 2) == 2
-    await store._client.script_flush()
+    await store.transport._client.script_flush()
     assert len(await ids(store)) == 3
-    await store._client.script_flush()
+    await store.transport._client.script_flush()
     assert await store.cancel(CANCELLED) == CANCELLED
 
 
-def anything(rng: random.Random, offset: int) -> ParkedLetter | DeadLetterUpdate:
-    id, generation, at = rng.choice("abcdef"), rng.randrange(3), AT + timedelta(seconds=rng.randrange(9))  # noqa: A001
-    if rng.random() < 0.5:
-        state = rng.choice(["parked", "replayed", "replayed", "purged"])
-        return DeadLetterUpdate(id=id, generation=generation, state=state, at=at, by=str(offset))
-    revision, error = rng.randrange(3), str(offset)
-    return ParkedLetter(
-        id=id, offset=offset, reason="failed", generation=generation, revision=revision, error=error, first=at, last=at
-    )
-
-
-@pytest.mark.parametrize("seed", range(10))
-async def test_the_index_behaves_like_the_one_in_memory(store: RedisStore, seed: int):
-    rng, memory = random.Random(seed), MemoryStore(Keyspace())
-    at = None
-    for start in range(0, 300, 6):
-        records = [anything(rng, offset) for offset in range(start, start + rng.randint(1, 6))]
-        for index in (store.letters, memory.letters):
-            assert await index.apply(at, records, start + 5) == start + 5
-        at = start + 5
-        if isinstance(fate := anything(rng, 0), DeadLetterUpdate):
-            for index in (store.letters, memory.letters):
-                await index.mark(fate)
-        if rng.random() < 0.1:
-            before = AT + timedelta(seconds=rng.randrange(9))
-            assert await store.letters.sweep(before) == await memory.letters.sweep(before)
-        assert [found async for found in store.letters.scan()] == [found async for found in memory.letters.scan()]
-
-
 @pytest.mark.parametrize("key", KEYS)
-async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(store: RedisStore, key: str):
+async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(store: Store, key: str):
     await store.letters.apply(None, LETTERS, 2)
-    await store._client.delete(key)
-    await store._client.lpush(key, "not ours")
+    await store.transport._client.delete(key)
+    await store.transport._client.lpush(key, "not ours")
     assert await store.letters.apply(2, [], 3) is None
     assert (await ids(store), await store.letters.get("a")) == ([], None)
     assert await store.letters.apply(None, LETTERS, 2) == 2
@@ -101,9 +70,9 @@ async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(
 
 
 @pytest.mark.parametrize("read", ["position", "get", "ids", "sweep", "mark"])
-async def test_every_method_detects_a_key_of_a_foreign_type(store: RedisStore, read: str):
+async def test_every_method_detects_a_key_of_a_foreign_type(store: Store, read: str):
     for key in KEYS:
-        await store._client.lpush(key, "not ours")
+        await store.transport._client.lpush(key, "not ours")
     calls = {
         "position": store.letters.position,
         "get": lambda: store.letters.get("a"),
@@ -116,11 +85,11 @@ async def test_every_method_detects_a_key_of_a_foreign_type(store: RedisStore, r
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xff\x00", b"7", b"null", b"{}", b'{"id":"b"', b'[{"id":"b"}]'])
-async def test_unreadable_letters_are_skipped_and_replaced(store: RedisStore, junk: bytes):
+async def test_unreadable_letters_are_skipped_and_replaced(store: Store, junk: bytes):
     await store.letters.apply(None, LETTERS, 2)
-    await store._client.hset(KEYS[0], "b", junk)
-    await store._client.hset(KEYS[2], "a", junk)
-    await store._client.zadd(KEYS[1], {b"\xff nobody": 1.5})
+    await store.transport._client.hset(KEYS[0], "b", junk)
+    await store.transport._client.hset(KEYS[2], "a", junk)
+    await store.transport._client.zadd(KEYS[1], {b"\xff nobody": 1.5})
     assert await ids(store) == ["a", "c"]
     assert await store.letters.get("b") is None
     assert await store.letters.get("a") == LETTERS[0]
@@ -130,41 +99,43 @@ async def test_unreadable_letters_are_skipped_and_replaced(store: RedisStore, ju
 
 
 @pytest.mark.parametrize("junk", ["", "x", "-1", "nan", "1e3"])
-async def test_an_invalid_position_counts_as_none(store: RedisStore, junk: str):
+async def test_an_invalid_position_counts_as_none(store: Store, junk: str):
     await store.letters.apply(None, LETTERS, 2)
-    await store._client.set(KEYS[4], junk)
+    await store.transport._client.set(KEYS[4], junk)
     assert await store.letters.position() is None
     assert await store.letters.apply(2, [], 3) is None
     assert await store.letters.apply(None, [*LETTERS, FATE], 3) == 3
     assert await ids(store) == ["a", "c"]
 
 
-async def test_foreign_values_among_cancellations_and_claims_are_ignored(store: RedisStore):
-    await store._client.lpush("fog:cancelled", "not ours")
+async def test_foreign_values_among_cancellations_and_claims_are_ignored(store: Store):
+    await store.transport._client.lpush("fog:cancelled", "not ours")
     assert await store.cancelled() == {}
     assert await store.cancel(CANCELLED) == CANCELLED
-    await store._client.zadd("fog:cancelled", dict.fromkeys([b"\xff", b":", b"x:me-2", b"3:", b"-1:me-3"], 9e15))
+    await store.transport._client.zadd(
+        "fog:cancelled", dict.fromkeys([b"\xff", b":", b"x:me-2", b"3:", b"-1:me-3"], 9e15)
+    )
     assert await store.cancelled() == {"me-1": 0}
 
-    await store._client.lpush("fog:once:a", "not ours")
-    await store._client.set("fog:once:b", "not ours")
+    await store.transport._client.lpush("fog:once:a", "not ours")
+    await store.transport._client.set("fog:once:b", "not ours")
     for key in "ab":
         assert await store.claim(key, "me-1", ttl_s=60) == Claim("me-1", confirmed=False)
 
 
-async def test_expired_cancellations_are_deleted(store: RedisStore):
-    await store._client.zadd("fog:cancelled", {f"0:old-{n}": 1.0 for n in range(250)})
+async def test_expired_cancellations_are_deleted(store: Store):
+    await store.transport._client.zadd("fog:cancelled", {f"0:old-{n}": 1.0 for n in range(250)})
     for _ in range(3):
         await store.cancel(CANCELLED)
-    assert await store._client.zrange("fog:cancelled", 0, -1) == [b"0:me-1"]
+    assert await store.transport._client.zrange("fog:cancelled", 0, -1) == [b"0:me-1"]
 
 
-async def test_letters_can_be_purged_while_the_store_is_full(store: RedisStore):
+async def test_letters_can_be_purged_while_the_store_is_full(store: Store):
     await store.letters.apply(None, LETTERS, 2)
-    await store._client.config_set("maxmemory", "1kb")
+    await store.transport._client.config_set("maxmemory", "1kb")
     try:
         await store.letters.mark(FATE)
     finally:
-        await store._client.config_set("maxmemory", "0")
+        await store.transport._client.config_set("maxmemory", "0")
     assert await ids(store) == ["a", "c"]
     assert await store.letters.sweep(datetime.now(UTC)) == 2

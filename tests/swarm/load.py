@@ -23,7 +23,7 @@ from fogactors.config.settings import Settings, load
 from fogactors.errors import BusError, FogError, StoreError
 from fogactors.messages import PRIORITIES
 from fogactors.runtime.program import Program
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.topology import task_queue

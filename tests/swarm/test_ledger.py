@@ -11,7 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.testing import Fog, fog
 from tests.swarm.ledger import Entry, Ledger, Runs, balance, quantile, read, runs_of, silences
 from tests.swarm.load import run
@@ -108,7 +108,7 @@ def test_a_quantile_is_a_value_that_was_there() -> None:
 
 async def published(system: Fog, folder: Path, settle: float) -> dict[str, Any]:
     """The report of a load of more than 200 tasks."""
-    store = MemoryStore(system.store)
+    store = local_store(system.store)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(run, folder, system.submitter, store, system.tiers.names, 300.0, settle)
         with anyio.fail_after(30):

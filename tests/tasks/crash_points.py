@@ -24,12 +24,13 @@ from fogactors.core import ActorSystem, Events
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles import ROLES, RoleContext
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Store, local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE, DlqConfig
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.tiers import Tier, Tiers
+from fogactors.testing.store import KitKeyspace
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
@@ -117,7 +118,7 @@ class Schedule:
         return cls(chosen, crashes, seed)
 
 
-class RecordingKeyspace(Keyspace):
+class RecordingKeyspace(KitKeyspace):
     """A store that counts the results that were written. It notifies of each of them, and of no other."""
 
     def __init__(self) -> None:
@@ -133,7 +134,7 @@ class RecordingKeyspace(Keyspace):
 class Partitioned:
     """A store that is unavailable while `World.cut` says so."""
 
-    def __init__(self, store: MemoryStore, world: World) -> None:
+    def __init__(self, store: Store, world: World) -> None:
         self._store = store
         self._world = world
 
@@ -252,7 +253,7 @@ class World:
                     names.append(name)
                     return process.bus(name, MemoryBus(self.broker, name=name, max_body=MAX_BODY))
 
-                store = process.store(Partitioned(MemoryStore(self.store), self))  # type: ignore[arg-type]
+                store = process.store(Partitioned(local_store(self.store), self))  # type: ignore[arg-type]
                 context = context_of(store, make_bus, now=self.now, dlq=self.dlq)
                 await self._live(role, context)
 

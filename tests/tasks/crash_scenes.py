@@ -17,7 +17,7 @@ import msgspec
 from fogactors.bus import Message
 from fogactors.errors import QueueFull
 from fogactors.messages import Control, TaskMessage, TaskResult
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import encode
@@ -79,7 +79,7 @@ async def _cancel(world: World, ids: list[str]) -> None:
     await anyio.sleep(0.5)
     for id_ in ids:
         record = TaskResult(task_id=id_, name="", state="cancelled", finished=world.now())
-        await MemoryStore(world.store).cancel(record)
+        await local_store(world.store).cancel(record)
         await _order(world, "cancel", id_)
 
 
@@ -233,7 +233,7 @@ class Play:
     async def _done(self) -> bool:
         letters, fates = await self.world.parked()
         self.letters = Counter(each.task_id or each.body.decode() for each in letters)
-        shown = {entry.id async for batch in MemoryStore(self.world.store).letters.scan() for entry in batch}
+        shown = {entry.id async for batch in local_store(self.world.store).letters.scan() for entry in batch}
         purged = {each.id for each in fates if each.state == "purged"}
         self.unknown = {each.id for each in letters} - shown - purged
         return not self.unknown and all(self._ended(scene, id_) for scene, ids in self.scenes for id_ in ids)

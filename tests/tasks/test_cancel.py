@@ -12,12 +12,13 @@ from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
 from fogactors.messages import DeadLetterUpdate, TaskResult
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import local_store
 from fogactors.store.dlq import ParkedLetter
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
 from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.testing import eventually
+from fogactors.testing.store import KitKeyspace
 from fogactors.wire import fog_topology
 from tests.support.errors import Mentions, raises
 from tests.tasks import fog_tasks as tasks
@@ -46,9 +47,9 @@ class alone:  # noqa: N801
     async def __aenter__(self):
         self.broker = await MemoryBroker().__aenter__()
         self.broker.declare(fog_topology())
-        self.bus, self.store = MemoryBus(self.broker), Keyspace()
+        self.bus, self.store = MemoryBus(self.broker), KitKeyspace()
         await self.bus.open()
-        self.store_client = MemoryStore(self.store)
+        self.store_client = local_store(self.store)
         self.tracker = Tracker(self.bus, self.store_client, now=lambda: NOW)
         return self
 
@@ -145,7 +146,7 @@ async def test_cancelling_an_ended_task_keeps_its_result():
 
 async def test_a_closed_submitter_stops_listening():
     async with listening() as system:
-        async with Submitter(system.bus, MemoryStore(system.store), system.tiers) as submitter:
+        async with Submitter(system.bus, local_store(system.store), system.tiers) as submitter:
             await submitter.where("a-1")
         assert [d.consumers for name, d in system.broker.depths().items() if name.startswith("ctl.guest.order.")] == [0]
 
@@ -210,7 +211,7 @@ async def test_executors_are_told_although_the_store_refuses():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        tracker = Tracker(system.bus, Refusing(MemoryStore(system.store), "cancel", "result"))
+        tracker = Tracker(system.bus, Refusing(local_store(system.store), "cancel", "result"))
         found = await tracker.where(handle.id)
         assert (found.state, found.since) == ("running", started.at)
         with raises(StoreRejected, handle.id, "no permission", WORKER):
@@ -225,7 +226,7 @@ async def test_without_the_store_a_cancel_tells_the_executors_and_raises():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        system.store.away = True
+        system.store.unavailable = True
         with pytest.raises(StoreUnavailable) as away:
             await handle.cancel()
         assert str(away.value) == (Mentions(handle.id, WORKER, "running"))
@@ -243,7 +244,7 @@ async def test_without_the_broker_a_cancel_is_stored_and_raises():
 async def test_without_store_and_broker_a_cancel_says_that_nothing_was_done():
     async with alone() as it:
         await it.bus.close()
-        it.store.away = True
+        it.store.unavailable = True
         with raises(StoreUnavailable, "a-1", "executors"):
             await it.tracker.cancel("a-1")
 
@@ -301,11 +302,11 @@ async def test_without_the_store_the_status_comes_from_the_executors():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        system.store.away = True
+        system.store.unavailable = True
         assert (await handle.status()).state == "running"
         with raises(StoreUnavailable, "a-1"):
             await system.submitter._tracker.where("a-1", wait_s=0.01)
-        system.store.away = False
+        system.store.unavailable = False
         tasks.gate("a").set()
         await handle.result(5)
 

@@ -11,7 +11,7 @@ from fogactors.errors import ChildCrashed, StoreUnavailable
 from fogactors.journal import Journal
 from fogactors.messages import TaskMessage
 from fogactors.runtime.program import Program
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, local_store
 from fogactors.store.connect import embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
@@ -27,7 +27,7 @@ AT = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 async def records(store):
-    return [record for chunk in await chunks_in(MemoryStore(store)) for record in records_of(chunk)]
+    return [record for chunk in await chunks_in(local_store(store)) for record in records_of(chunk)]
 
 
 def add(writer, id_, args=b"{}"):
@@ -37,7 +37,7 @@ def add(writer, id_, args=b"{}"):
 async def test_each_attempt_has_a_record_with_its_worker_and_traceback():
     async with fog(history=True) as system:
         system.fail_next(fog_tasks.flaky, ChildCrashed("killed"))
-        async with Submitter(system.bus, MemoryStore(system.store), system.tiers, history=True) as submitter:
+        async with Submitter(system.bus, local_store(system.store), system.tiers, history=True) as submitter:
             await (await submitter.submit(fog_tasks.flaky, "a", 1)).result(timeout=10)
     found = {each.state: each for each in await records(system.store) if each.state != "running"}
     assert {state: each.attempt for state, each in found.items()} == {
@@ -65,13 +65,13 @@ async def test_a_long_task_is_in_the_history_while_it_runs():
 
 async def test_the_newest_records_wait_for_an_unavailable_store():
     store = Keyspace()
-    writer, count = HistoryWriter(MemoryStore(store)), 2 * UNWRITTEN_BYTES // JSON_BYTES
+    writer, count = HistoryWriter(local_store(store)), 2 * UNWRITTEN_BYTES // JSON_BYTES
     for number in range(count):
         add(writer, str(number), b"1" * 2 * JSON_BYTES)
-    store.away = True
+    store.unavailable = True
     with pytest.raises(StoreUnavailable):
         await writer.write()
-    store.away = False
+    store.unavailable = False
     await writer.write()
     found = await records(store)
     assert count / 3 < len(found) <= count / 2
@@ -80,7 +80,7 @@ async def test_the_newest_records_wait_for_an_unavailable_store():
 
 async def test_a_record_that_cannot_be_encoded_does_not_affect_others():
     store = Keyspace()
-    writer = HistoryWriter(MemoryStore(store))
+    writer = HistoryWriter(local_store(store))
     for id_ in ("a", "\ud800", "b"):
         add(writer, id_)
     await writer.write()
@@ -92,7 +92,7 @@ async def test_the_journal_keeps_the_history_within_its_limit_over_a_restart(tmp
         async with Journal.open(tmp_path, sync="normal") as journal:
             keyspace = Keyspace()
             keyspace.keep(journal)
-            store = MemoryStore(keyspace)
+            store = local_store(keyspace)
             await store.history.limit(60, 500)
             await store.history.append(chunk)
             assert await chunks_in(store) == kept
@@ -114,7 +114,9 @@ async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
         bus = program.context.make_bus("test")
         await bus.open()
         await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))
-        await eventually(lambda: len(embedded_store(program.settings.store.url).letters) == 1, "the dead letter")
+        await eventually(
+            lambda: embedded_store(program.settings.store.url).execute("HLEN", "fog:dlq:letters"), "the dead letter"
+        )
     assert [(each.id, each.state) for each in await records(embedded_store(program.settings.store.url))] == [
         ("foreign-1", "failed")
     ]

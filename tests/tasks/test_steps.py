@@ -102,7 +102,12 @@ async def test_steps_expire_with_the_result_only_after_a_success():
         for handle in handles:
             await handle.outcome(10)
         kept = [handles[2].id]
-        await eventually(lambda: [id_ for id_, _, s in fog.store.entries("steps") if s > 900] == kept, "the expiry")
+
+        def long_lived() -> list[str]:
+            keys = [key for key in fog.store.keys("fog:steps:*") if fog.store.execute("TTL", key) > 900]
+            return [key.removeprefix("fog:steps:") for key in keys]
+
+        await eventually(lambda: long_lived() == kept, "the expiry")
 
 
 async def test_a_failed_step_can_be_tried_again():
@@ -118,11 +123,11 @@ async def test_a_step_waits_for_the_store_and_does_not_run_again():
     async def body(ctx, fog):
         async def recover() -> None:
             await anyio.sleep(0.1)
-            fog.store.away = False
+            fog.store.unavailable = False
 
         async def work() -> None:
             charge(7)
-            fog.store.away = True
+            fog.store.unavailable = True
             group.start_soon(recover)
 
         async with anyio.create_task_group() as group:
@@ -134,10 +139,10 @@ async def test_a_step_waits_for_the_store_and_does_not_run_again():
 
 async def test_without_the_store_a_step_does_not_run_and_the_attempt_fails():
     async with shop.testing(timings=fast(step_wait_s=0.05)) as fog:
-        fog.store.away = True
+        fog.store.unavailable = True
         await pay.submit(1)
         assert (await fog.recorder.wait_for(TaskDeadLettered)).error == Mentions("charge", "store")
-        fog.store.away = False
+        fog.store.unavailable = False
     assert not charged
 
 
@@ -151,7 +156,7 @@ async def test_a_thread_stores_its_step_after_its_time_limit():
     async with service.testing() as fog:
         assert (await (await slow.submit()).outcome(10)).state == "failed"
         go.set()
-        await eventually(lambda: bool(fog.store.entries("steps")), "the stored step")
+        await eventually(lambda: fog.store.keys("fog:steps:*"), "the stored step")
 
 
 async def test_a_worker_process_has_no_steps():

@@ -11,7 +11,7 @@ import pytest
 from fogactors import QueueTask, TaskQueue
 from fogactors.errors import ResultTimeout
 from fogactors.messages import TaskResult
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.admission import SUSPECT_AFTER
 from fogactors.tasks.slot import TaskSlot
@@ -115,7 +115,7 @@ async def test_a_task_may_wait_again_before_it_has_its_place_back():
         others = [await system.submit(takes_a_place) for _ in range(system.tiers.lightest.slots)]
         for n, event in enumerate(ended):
             result = TaskResult(task_id=f"elsewhere-{n}", name="t", state="succeeded", finished=system.now())
-            await MemoryStore(system.store).record(result)
+            await local_store(system.store).record(result)
             event.set()
             await anyio.wait_all_tasks_blocked()
         may_end.set()

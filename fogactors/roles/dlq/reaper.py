@@ -40,8 +40,8 @@ from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskRe
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
 from fogactors.roles.dlq.indexer import DLQIndexer
+from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker
-from fogactors.store.types import Recorded
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
     Replay,

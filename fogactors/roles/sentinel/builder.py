@@ -27,7 +27,7 @@ from fogactors.roles.sentinel.state import (
     StaleData,
     first_of,
 )
-from fogactors.store.types import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
+from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0

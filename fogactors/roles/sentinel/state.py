@@ -21,7 +21,7 @@ from fogactors.cluster.plan import majority
 from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
 from fogactors.messages import ClusterChange, ClusterCondition
-from fogactors.store.types import Lease, Store
+from fogactors.store import Lease, Store
 from fogactors.timings import Timings
 
 

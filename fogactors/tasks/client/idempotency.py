@@ -13,7 +13,7 @@ import anyio
 
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.messages import TaskMessage
-from fogactors.store.types import Claim, Store
+from fogactors.store import Claim, Store
 from fogactors.timings import Timings
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0

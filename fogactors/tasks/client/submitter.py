@@ -28,8 +28,8 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import Priority, TaskMessage, TaskResult
+from fogactors.store import RESULT_TTL_S, Store, done_channel
 from fogactors.store.flows import FlowStore
-from fogactors.store.types import RESULT_TTL_S, Store, done_channel
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker

@@ -16,8 +16,8 @@ from msgspec import Struct
 from fogactors.bus.base import Bus
 from fogactors.errors import BusError, StoreError, StoreUnavailable, WireError
 from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
+from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.flows import FLOW
-from fogactors.store.types import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now

@@ -22,8 +22,8 @@ from fogactors.calls import error_info, is_json
 from fogactors.core import Actor, Exit, StopRequested, Timer
 from fogactors.errors import ActorError, BusError, TaskArgumentError, TaskDefinitionError
 from fogactors.messages import TaskMessage
+from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.flows import FLOW
-from fogactors.store.types import PAUSED_QUEUES, Store
 from fogactors.tasks.events import QueueUnavailable, TaskIsolated, TaskStarted, TaskUnknown, ThreadAbandoned
 from fogactors.tasks.executor.admission import (
     Admission,

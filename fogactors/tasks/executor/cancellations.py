@@ -14,7 +14,7 @@ import anyio
 
 from fogactors.errors import StoreError, WireError
 from fogactors.messages import TaskMessage
-from fogactors.store.types import Store
+from fogactors.store import Store
 from fogactors.tasks.executor.flows import flow_of
 from fogactors.timings import Timings
 

@@ -9,8 +9,8 @@ from datetime import datetime
 from typing import Final
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
+from fogactors.store import RESULT_TTL_S
 from fogactors.store.steps import STEP_TTL_S
-from fogactors.store.types import RESULT_TTL_S
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tiers

@@ -24,9 +24,9 @@ from uuid import uuid4
 import anyio
 
 from fogactors.errors import StoreError, TaskArgumentError
+from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
-from fogactors.store.types import Store
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import HeldTask, event_fields

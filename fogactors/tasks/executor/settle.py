@@ -27,7 +27,7 @@ from fogactors.bus.consuming import retry_publish
 from fogactors.calls import brief, error_info
 from fogactors.errors import BusError, WorkerLost
 from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage, TaskResult, TaskState
-from fogactors.store.types import UNCOUNTED, AttemptStart, Recorded
+from fogactors.store import UNCOUNTED, AttemptStart, Recorded
 from fogactors.tasks.deadletter import DIED, from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,

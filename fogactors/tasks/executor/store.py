@@ -12,9 +12,9 @@ import anyio
 
 from fogactors.errors import StoreError
 from fogactors.messages import TaskMessage, TaskResult
+from fogactors.store import AttemptStart, Recorded, Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.clock import Clock
-from fogactors.store.types import AttemptStart, Recorded, Store
 from fogactors.tasks.events import ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.timings import Timings
 

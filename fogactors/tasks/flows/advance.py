@@ -25,8 +25,8 @@ from fogactors.bus.base import Bus, Message
 from fogactors.calls import error_info
 from fogactors.errors import BusError, FogError, MessageTooLarge, WireError
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
+from fogactors.store import Store
 from fogactors.store.flows import START, FlowHead, ReadyStep
-from fogactors.store.types import Store
 from fogactors.tasks.events import FlowDelayed
 from fogactors.tasks.flows.results import error_of
 from fogactors.tasks.history import HistoryWriter

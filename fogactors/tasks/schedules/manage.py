@@ -11,8 +11,8 @@ from typing import Final, TypeVar
 from msgspec import Raw, Struct
 
 from fogactors.errors import ScheduleError, StoreUnavailable, WireError
+from fogactors.store import Store
 from fogactors.store.schedules import Definition, Run, Schedule
-from fogactors.store.types import Store
 from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 

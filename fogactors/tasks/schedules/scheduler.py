@@ -22,8 +22,8 @@ from fogactors.bus.base import Bus
 from fogactors.core import Actor, StopRequested
 from fogactors.errors import FogError, NoTierFits, StoreError
 from fogactors.messages import TaskResult
+from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.schedules import Definition, Schedule, Template
-from fogactors.store.types import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import broadcast_cancel
 from fogactors.tasks.events import TaskFinished

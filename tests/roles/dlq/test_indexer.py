@@ -15,7 +15,7 @@ from fogactors.roles.dlq.indexer import (
     DeadLetterIndexUnavailable,
     DeadLetterRecordSkipped,
 )
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DlqConfig,
@@ -54,19 +54,21 @@ async def park(system, *records, exchange=DLQ_STREAM):
             await publish_update(system.bus, record, timeout=1)
 
 
-def table(system):
-    return {entry.id: entry for name in system.store.letters.in_order() for entry in [system.store.letters.get(name)]}
+async def table(system):
+    return {entry.id: entry async for batch in local_store(system.store).letters.scan() for entry in batch}
 
 
 async def indexed(system, offset):
-    await eventually(lambda: system.store.letters.position == offset, f"indexed up to {offset}")
+    await eventually(
+        lambda: system.store.execute("GET", "fog:dlq:position") == b"%d" % offset, f"indexed up to {offset}"
+    )
 
 
 async def test_a_stored_letter_appears_in_the_index_with_its_details():
     async with reaper() as system:
         await park(system, letter(name="t", origin="tasks.normal", attempts=3, worker="w"), exchange=DLX)
         await indexed(system, 0)
-        entry = table(system)["a-1"]
+        entry = (await table(system))["a-1"]
         assert (entry.offset, entry.state, entry.reason, entry.name, entry.queue) == (
             0,
             "parked",
@@ -82,7 +84,7 @@ async def test_the_fates_of_letters_are_applied_to_the_index():
         replayed = DeadLetterUpdate(id="a-1", state="replayed", at=NOW, by="fogactors dlq")
         await park(system, letter(), letter("b-1"), replayed, DeadLetterUpdate(id="b-1", state="purged", at=NOW))
         await indexed(system, 3)
-        assert {id_: (entry.state, entry.by) for id_, entry in table(system).items()} == {
+        assert {id_: (entry.state, entry.by) for id_, entry in (await table(system)).items()} == {
             "a-1": ("replayed", "fogactors dlq")
         }
 
@@ -94,11 +96,11 @@ async def test_a_wiped_index_is_rebuilt_from_the_stream():
             system, *(letter(f"a-{n}") for n in range(count)), DeadLetterUpdate(id="a-0", state="purged", at=NOW)
         )
         await indexed(system, count)
-        before = table(system)
+        before = await table(system)
         assert len(before) == count - 1
-        system.store.letters.wipe()
+        system.store.delete("fog:dlq:*")
         await indexed(system, count)
-        assert table(system) == before
+        assert (await table(system)) == before
         event = await system.recorder.wait_for(DeadLetterIndexReset)
         assert (event.position, event.previous, event.worker) == (None, count, "node/dlq-reaper")
         assert not system.recorder.of(ActorExited)
@@ -108,20 +110,20 @@ async def test_a_wiped_index_is_also_noticed_at_the_next_letter():
     async with reaper(timings=timings(index_poll_s=60)) as system:
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
-        system.store.letters.wipe()
+        system.store.delete("fog:dlq:*")
         await park(system, letter("a-3"))
         await indexed(system, 2)
-        assert list(table(system)) == ["a-1", "a-2", "a-3"]
+        assert list(await table(system)) == ["a-1", "a-2", "a-3"]
 
 
 async def test_indexing_resumes_at_the_position_of_the_index():
     async with reaper() as system:
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
-        system.store.letters.wipe()
-        await MemoryStore(system.store).letters.apply(None, [], 0)
+        system.store.delete("fog:dlq:*")
+        await local_store(system.store).letters.apply(None, [], 0)
         await indexed(system, 1)
-        assert list(table(system)) == ["a-2"]
+        assert list(await table(system)) == ["a-2"]
 
 
 async def test_an_indexer_continues_behind_another_that_is_ahead():
@@ -129,10 +131,10 @@ async def test_an_indexer_continues_behind_another_that_is_ahead():
         await park(system, letter("a-1"))
         await indexed(system, 0)
         # The other has read what comes next before we have.
-        await MemoryStore(system.store).letters.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
+        await local_store(system.store).letters.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
         await park(system, letter("a-2"), letter("a-3"), letter("a-4"))
         await indexed(system, 3)
-        assert [entry.offset for entry in table(system).values()] == [0, 1, 2, 3]
+        assert [entry.offset for entry in (await table(system)).values()] == [0, 1, 2, 3]
         assert not system.recorder.of(DeadLetterIndexReset)
 
 
@@ -141,13 +143,13 @@ async def test_a_redeclared_stream_is_read_from_its_start():
     async with reaper() as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)
-        await MemoryStore(system.store).letters.apply(0, [], 1000)
+        await local_store(system.store).letters.apply(0, [], 1000)
         system.actors.ref(INDEXER).kill()
         await system.recorder.wait_for(ActorStarted, path=INDEXER, incarnation=2)
         await indexed(system, 0)
         await park(system, letter("a-2"))
         await indexed(system, 1)
-        assert set(table(system)) == {"a-1", "a-2"}
+        assert set(await table(system)) == {"a-1", "a-2"}
         event = await system.recorder.wait_for(DeadLetterIndexReset)
         assert (event.position, event.previous) == (None, 1000)
 
@@ -164,14 +166,14 @@ async def test_without_the_store_letters_are_stored_and_indexed_later(how):
             return index
 
     async with reaper(wrap_store=Letters, timings=timings(index_timeout_s=0.05)) as system:
-        system.store.away = how == "away"
+        system.store.unavailable = how == "away"
         away = await system.recorder.wait_for(DeadLetterIndexUnavailable)
         assert away.error
         await park(system, *(letter(f"a-{n}") for n in range(5)), exchange=DLX)
         await eventually(lambda: system.ready(DLQ_STREAM) == 5, "parked all the same")
-        system.store.away = switch["hangs"] = False
+        system.store.unavailable = switch["hangs"] = False
         await indexed(system, 4)
-        assert len(table(system)) == 5
+        assert len(await table(system)) == 5
         assert (
             len(system.recorder.of(DeadLetterIndexUnavailable))
             == len(system.recorder.of(DeadLetterIndexRecovered))
@@ -184,11 +186,11 @@ async def test_no_more_records_are_read_while_a_batch_cannot_be_applied():
     async with reaper() as system:
         await park(system, letter())
         await indexed(system, 0)
-        system.store.away = True
+        system.store.unavailable = True
         await park(system, *(letter(f"b-{n}") for n in range(3 * PREFETCH)))
         await system.recorder.wait_for(DeadLetterIndexUnavailable)
         assert system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH
-        system.store.away = False
+        system.store.unavailable = False
         await indexed(system, 3 * PREFETCH)
         await eventually(lambda: system.broker.depths()[DLQ_STREAM].unsettled == 0, "all settled")
 
@@ -200,7 +202,7 @@ async def test_an_unreadable_record_is_skipped_and_counted(kind):
             await system.bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(b"garbage", kind))
         await park(system, letter())
         await indexed(system, 2)
-        assert list(table(system)) == ["a-1"]
+        assert list(await table(system)) == ["a-1"]
         assert [(event.offset, event.total) for event in system.recorder.of(DeadLetterRecordSkipped)] == [
             (0, 1),
             (1, 2),
@@ -222,13 +224,13 @@ async def test_letters_are_purged_after_the_retention_of_their_reason():
             letter("kept", last=now - timedelta(seconds=61)),
         )
         await indexed(system, 3)
-        assert set(table(system)) == {"young", "kept"}
+        assert set(await table(system)) == {"young", "kept"}
         system.advance(61)
         await indexed(system, 4)
-        assert set(table(system)) == {"kept"}
-        system.store.letters.wipe()
+        assert set(await table(system)) == {"kept"}
+        system.store.delete("fog:dlq:*")
         await indexed(system, 4)
-        assert set(table(system)) == {"kept"}  # the stream says so too
+        assert set(await table(system)) == {"kept"}  # the stream says so too
 
 
 async def test_letters_older_than_the_stream_leave_the_index():
@@ -236,4 +238,4 @@ async def test_letters_older_than_the_stream_leave_the_index():
         await park(system, letter("a-1", last=system.now()), letter("a-2", last=system.now() + timedelta(days=1)))
         await indexed(system, 1)
         system.advance(7 * 24 * 3600 + 1)
-        await eventually(lambda: set(table(system)) == {"a-2"}, "swept")
+        await eventually(lambda: system.store.execute("ZRANGE", "fog:dlq:order", 0, -1) == [b"a-2"], "swept")

@@ -14,7 +14,7 @@ from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, Store, local_store
 from fogactors.tasks.deadletter import UPDATE_TYPE, DlqConfig, DlqPolicy, publish_dead_letter
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
 from fogactors.testing.kit import eventually
@@ -68,7 +68,7 @@ async def test_an_existing_result_is_kept():
     async with reaper_alone() as system:
         handle = await system.submit(tasks.add, 1, 2)
         done = TaskResult(task_id=handle.id, name="t", state="succeeded", finished=NOW)
-        await MemoryStore(system.store).record(done)
+        await local_store(system.store).record(done)
         got = []
         consumer = await system.bus.consume("tasks.normal", got.append, prefetch=1)
         for n in range(TASK_DELIVERY_LIMIT + 1):
@@ -85,7 +85,7 @@ async def test_a_letter_of_an_executor_is_stored_without_a_result():
         await publish_dead_letter(system.bus, DLX, letter, timeout=1)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert list(system.dead_letters) == [letter]
-        assert system.store.sizes()["results"] == 0
+        assert len(system.store.keys("fog:result:*")) == 0
         assert not system.recorder.of(TaskDeadLettered)
         await all_done(system)
 
@@ -107,7 +107,7 @@ async def dies(_reaper, _held, error):
 @pytest.mark.parametrize(
     ("owner", "step"),
     [
-        (MemoryStore, "record"),
+        (Store, "record"),
         (dlq_reaper, "publish_dead_letter"),
         (MemoryDelivery, "ack"),
     ],
@@ -159,12 +159,12 @@ async def test_a_reaper_that_is_killed_while_it_records_a_result_repeats_it():
 async def test_a_second_result_is_reported_as_a_duplicate():
     async with reaper_alone() as system:
         done = TaskResult(task_id="b-1", name="t", state="succeeded", finished=NOW, attempts=1, worker="edge-1")
-        await MemoryStore(system.store).record(done)
+        await local_store(system.store).record(done)
         late = TaskResult(task_id="b-1", name="t", state="failed", finished=NOW, attempts=2, worker="edge-2")
         await system.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(late), type="result"))
         event = await system.recorder.wait_for(DuplicateResult, task_id="b-1")
         assert (event.worker, event.name, event.attempt) == ("edge-2", "t", 2)
-        assert (await MemoryStore(system.store).result("b-1")).worker == "edge-1"
+        assert (await local_store(system.store).result("b-1")).worker == "edge-1"
         await all_done(system)
 
 
@@ -276,11 +276,11 @@ async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
         assert (fates(system), on_the_ladder(system)) == ([], 0)
 
 
-INDEX = type(MemoryStore(Keyspace()).letters)
+INDEX = type(local_store(Keyspace()).letters)
 STEPS = [
     (dlq_reaper, "publish_dead_letter"),
     (INDEX, "get"),
-    (MemoryStore, "result"),
+    (Store, "result"),
     (MemoryBus, "publish"),
     (INDEX, "mark"),
     (dlq_reaper, "publish_update"),
@@ -314,7 +314,7 @@ async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(m
         between = (step, when) in {("publish", "after"), ("mark", "before")}
         assert on_the_ladder(system) == (2 if between else 1)
         assert set(fates(system)) == {("a-1", 0, "replayed", "node/dlq-reaper")}
-        entry = await MemoryStore(system.store).letters.get("a-1")
+        entry = await local_store(system.store).letters.get("a-1")
         assert (entry.state, entry.by) == ("replayed", "node/dlq-reaper")
 
 
@@ -336,7 +336,7 @@ async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, genera
     between replay and mark, and the replay has ended."""
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60))) as system:
         done = TaskResult(task_id="a-1", name="t", state=state, generation=generation, finished=NOW)
-        await MemoryStore(system.store).record(done)
+        await local_store(system.store).record(done)
         await abandoned(system)
         await system.dead_letters.wait_for(task_id="a-1")
         await all_done(system)
@@ -346,7 +346,7 @@ async def test_a_task_that_has_succeeded_meanwhile_is_not_replayed(state, genera
 async def test_a_result_of_an_earlier_generation_does_not_block_a_replay():
     async with reaper_alone(skip_delays=False, **policy(failed=DlqPolicy(replay_after_s=60, max_replays=3))) as system:
         done = TaskResult(task_id="a-1", name="t", state="succeeded", generation=0, finished=NOW)
-        await MemoryStore(system.store).record(done)
+        await local_store(system.store).record(done)
         await abandoned(system, generation=1)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
         assert on_the_ladder(system) == 1
@@ -367,7 +367,7 @@ async def test_a_replay_does_not_need_the_store(how):
         **policy(failed=DlqPolicy(replay_after_s=60)),
         timings=fast(store_timeout_s=0.05),
     ) as system:
-        system.store.away = how == "away"
+        system.store.unavailable = how == "away"
         await abandoned(system)
         await system.recorder.wait_for(DeadLetterReplayed, task_id="a-1", reason="failed", delay_s=60)
         await eventually(lambda: len(fates(system)) == 1, "its fate is in the stream")
@@ -408,7 +408,7 @@ async def test_without_the_store_letters_are_stored_and_their_results_recorded_l
 
     count = dlq_reaper.PREFETCH + 1
     async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=0.05)) as system:
-        system.store.away = how == "away"
+        system.store.unavailable = how == "away"
         for n in range(count):
             await broker_gave_up(system, f"lost-{n}")
         await abandoned(system)
@@ -417,8 +417,8 @@ async def test_without_the_store_letters_are_stored_and_their_results_recorded_l
         await eventually(lambda: hanging[0].asked >= 4, "it tries again and again")
         waiting = system.broker.depths()[RESULTS_PENDING]
         assert waiting.ready + waiting.unsettled == count + 1
-        assert system.store.sizes()["results"] == 0
-        system.store.away = hanging[0].hangs = False
+        assert len(system.store.keys("fog:result:*")) == 0
+        system.store.unavailable = hanging[0].hangs = False
         assert (await handle.outcome(5)).state == "worker_lost"
         for n in range(count):
             assert (await system.submitter.handle(f"lost-{n}").outcome(5)).state == "failed"
@@ -436,18 +436,18 @@ async def test_a_silent_store_delays_the_reaper_once_and_not_for_each_letter():
 
 async def test_a_result_that_neither_store_nor_broker_takes_is_repeated():
     async with reaper_alone() as system:
-        system.store.away = True
+        system.store.unavailable = True
         system.broker.faults.reject(RESULTS_PENDING, 1)
         await broker_gave_up(system, "lost-1")
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert system.broker.depths()[RESULTS_PENDING].unsettled == 1
-        system.store.away = False
+        system.store.unavailable = False
         assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
 
 
 async def test_a_letter_that_the_stream_refuses_has_one_result():
     async with reaper_alone(timings=fast(retry_s=0.01)) as system:
-        system.store.away = True
+        system.store.unavailable = True
         system.broker.faults.reject("dlq.parked", 5)
         await broker_gave_up(system, "lost-1")
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
@@ -458,13 +458,13 @@ async def test_a_letter_that_the_stream_refuses_has_one_result():
 async def test_a_result_is_announced_only_after_it_is_recorded():
     async with reaper_alone() as system:
         done = TaskResult(task_id="lost-1", name="t", state="succeeded", finished=NOW)
-        await MemoryStore(system.store).record(done)
-        system.store.away = True
+        await local_store(system.store).record(done)
+        system.store.unavailable = True
         for n in (1, 2):
             await broker_gave_up(system, f"lost-{n}")
         await eventually(lambda: system.ready("dlq.parked") == 2, "both are parked")
         assert system.ready("results.failed") == 0
-        system.store.away = False
+        system.store.unavailable = False
         await all_done(system)
         assert system.ready("results.failed") == 1
         assert [event.task_id for event in system.recorder.of(DuplicateResult)] == ["lost-1"]
@@ -474,12 +474,12 @@ async def test_the_submitter_gets_its_reply_when_the_result_is_recorded():
     async with reaper_alone() as system:
         queue, got = await system.bus.open_exclusive("", (("replies.topic", "reply.me"),)), []
         await system.bus.consume(queue, got.append, prefetch=10)
-        system.store.away = True
+        system.store.unavailable = True
         task = TaskMessage(id="lost-1", name="t", created=NOW, origin="tasks.normal", reply_to="reply.me")
         await system.bus.publish(DLX, "task.failed", Message(encode(task), type="task"))
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert not got
-        system.store.away = False
+        system.store.unavailable = False
         await eventually(lambda: len(got) == 1, "the reply")
         assert decode(got[0].body, TaskResult).state == "failed"
 
@@ -513,14 +513,14 @@ async def test_pending_results_are_recorded_together():
 
     count = 2 * dlq_reaper.RESULTS_PREFETCH
     async with reaper_alone(wrap_store=wrap, timings=fast(store_timeout_s=0.5, retry_s=0.05)) as system:
-        system.store.away = True
+        system.store.unavailable = True
         for n in range(count):
             result = TaskResult(task_id=f"a-{n}", name="t", state="succeeded", finished=NOW)
             await system.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(result), type="result"))
         in_hand = system.broker.depths
         await eventually(lambda: in_hand()[RESULTS_PENDING].unsettled == dlq_reaper.RESULTS_PREFETCH, "in hand")
-        peak, system.store.away = 0, False
+        peak, system.store.unavailable = 0, False
         await all_done(system)
         assert peak >= dlq_reaper.RESULTS_PREFETCH - 1  # One result is the circuit breaker's trial call.
-        assert system.store.sizes()["results"] == count
+        assert len(system.store.keys("fog:result:*")) == count
         assert not system.recorder.of(ActorExited)

@@ -126,10 +126,10 @@ async def test_the_first_report_has_every_tier_whose_tasks_may_come():
 async def test_a_process_without_tasks_reports_that_redis_is_away():
     heartbeat = HeartbeatConfig(interval_s=0.05, ttl_s=1.0)
     async with fog(("heartbeat", "dlq-reaper"), heartbeat=heartbeat) as system:
-        system.store.away = True
+        system.store.unavailable = True
         await system.recorder.wait_for(HeartbeatLost)
         assert (await fresh(system)).process.store_unavailable
-        system.store.away = False
+        system.store.unavailable = False
         await system.recorder.wait_for(HeartbeatRecovered)
         assert not (await fresh(system)).process.store_unavailable
 
@@ -160,11 +160,11 @@ async def test_a_reporter_that_is_started_anew_has_forgotten_nothing():
 
 async def test_that_redis_is_away_is_a_figure():
     async with fog(("tier-executor",)) as system:
-        system.store.away = True
+        system.store.unavailable = True
         await system.submit(add, 1)
         await system.recorder.wait_for(ResultStoreUnavailable)
         assert (await fresh(system)).process.store_unavailable
-        system.store.away = False
+        system.store.unavailable = False
         await system.recorder.wait_for(ResultStoreRecovered)
         assert not (await fresh(system)).process.store_unavailable
 
@@ -236,10 +236,10 @@ async def test_what_executors_do_is_on_the_page():
             'fogactors_node_cpu_percent{node="node"} ',
             'fogactors_queue_messages{queue="dlq"} 0.0',
         )
-        system.store.away = True
+        system.store.unavailable = True
         await system.submit(add, 1)
         await page.until(series("fogactors_store_unavailable", 1.0))
-        system.store.away = False
+        system.store.unavailable = False
         await page.until(series("fogactors_store_unavailable", 0.0))
 
 

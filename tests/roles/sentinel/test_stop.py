@@ -47,14 +47,14 @@ async def test_a_stop_waits_while_redis_restarts(tmp_path):
             try:
                 return await acquire(name, *more)
             finally:
-                here.store.away = here.store.away and name != CLUSTER_STOPPING
+                here.store.unavailable = here.store.unavailable and name != CLUSTER_STOPPING
 
         here.sentinel.store.acquire = back_after_it_was_asked
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
-            here.store.away = True
-        assert not here.store.away
+            here.store.unavailable = True
+        assert not here.store.unavailable
         assert here.recorder.of(ShutdownStep)[0].outcome == "ours"
 
 
@@ -64,7 +64,7 @@ async def test_a_stop_goes_on_without_redis_after_a_deadline(tmp_path):
         async with running(here) as recorder:
             await recorder.wait_for(ClusterSettled)
             await recorder.wait_for(SetupDone, count=2)
-            here.store.away = True
+            here.store.unavailable = True
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns[0][1] == Mentions("Redis", 0.5)
         assert turns[1:] == [("quorum without us", "done"), ("drain", "done"), ("server stopped", "in order")]

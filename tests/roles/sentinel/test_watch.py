@@ -137,11 +137,11 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
         here.says(A, A, A)
         async with running(here) as recorder:
             await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
-            here.store.away = True
+            here.store.unavailable = True
             here.sentinel.notify_changed()  # or it would notice 20 s later
             await recorder.wait_for(StoreLost)
             here.store.expire_now("leases")
-            here.store.away = False
+            here.store.unavailable = False
             await recorder.wait_for(StoreRecovered, timeout=8)
             assert await here.sentinel.store.holder("rabbitmq:cluster:master") == A
 

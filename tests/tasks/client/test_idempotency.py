@@ -6,7 +6,7 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.messages import TaskMessage
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy
@@ -48,7 +48,7 @@ class Shops:
     async def shop(self, wrap=lambda store: store):
         bus = MemoryBus(self.broker)
         await bus.open()
-        store = wrap(MemoryStore(self.store))
+        store = wrap(local_store(self.store))
         submitter = Submitter(bus, store, Tiers(TIERS), publish_timeout_s=0.1, idempotency_ttl_s=100, timings=TIMINGS)
         self.open.append(await submitter.__aenter__())
         return submitter
@@ -130,7 +130,7 @@ async def test_after_a_crash_before_the_publish_the_next_submit_uses_the_same_id
 
 async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_recorded_once():
     async with fog(timings=TIMINGS) as system:
-        store = Hanging(MemoryStore(system.store), "confirm")
+        store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(tasks.hold.options(idempotency_key="order-7"), "a")
@@ -147,11 +147,11 @@ async def test_after_a_crash_before_the_confirm_a_task_may_run_twice_and_is_reco
 
 async def test_an_ended_task_with_an_unconfirmed_key_is_not_published_again():
     async with fog(timings=TIMINGS) as system:
-        store = Hanging(MemoryStore(system.store), "confirm")
+        store = Hanging(local_store(system.store), "confirm")
         async with Submitter(system.bus, store, system.tiers) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(ORDER_7, "a")
-        await eventually(lambda: bool(system.store.sizes()["results"]), "it has ended")
+        await eventually(lambda: system.store.keys("fog:result:*"), "it has ended")
         assert await (await system.submit(ORDER_7, "b")).result(5) == "a"
         assert system.bus.stats.published == 1  # by the submitter that died: both are on one bus
         assert tasks.runs == {"a": 1}
@@ -174,7 +174,9 @@ async def test_a_key_is_confirmed_after_the_store_has_recovered():
 
         one, other = await shops.shop(Losing), await shops.shop()
         handle = await one.submit(ORDER_7, "a")
-        await eventually(lambda: shops.store._claims.get(f"{tasks.note.name} order-7").confirmed, "it was told")
+        await eventually(
+            lambda: shops.store.execute("GET", f"fog:once:{tasks.note.name} order-7").startswith(b"c:"), "it was told"
+        )
         assert (await other.submit(ORDER_7, "a")).id == handle.id
         assert len(await shops.published()) == 1
 
@@ -191,7 +193,9 @@ async def test_a_refused_confirm_is_repeated_until_it_is_permitted():
         first = await shop.submit(ORDER_7, "a")  # published, so it is no error
         await eventually(lambda: refusing[0].asked >= 3, "it is tried again")
         refusing[0].pause_reason = False
-        await eventually(lambda: shops.store._claims.get(f"{tasks.note.name} order-7").confirmed, "it was told")
+        await eventually(
+            lambda: shops.store.execute("GET", f"fog:once:{tasks.note.name} order-7").startswith(b"c:"), "it was told"
+        )
         assert (await shop.submit(ORDER_7, "a")).id == first.id
         assert len(await shops.published()) == 1
 
@@ -201,7 +205,7 @@ async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expir
     it.
     """
     async with fog(timings=TIMINGS) as system:
-        store = Hanging(MemoryStore(system.store), "confirm")
+        store = Hanging(local_store(system.store), "confirm")
         system.fail_next(tasks.note, ValueError("no"))
         again = ORDER_7.options(retry=RetryPolicy(attempts=3))
         async with Submitter(system.bus, store, system.tiers) as dying:
@@ -213,7 +217,7 @@ async def test_an_unconfirmed_key_runs_its_task_again_after_the_result_has_expir
         assert tasks.runs == {"a": 2}
 
 
-@pytest.mark.parametrize("condition", ["away", "full"])
+@pytest.mark.parametrize("condition", ["unavailable", "full"])
 async def test_without_the_store_nothing_is_published(condition):
     async with Shops() as shops:
         shop = await shops.shop()

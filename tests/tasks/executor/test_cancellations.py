@@ -8,7 +8,7 @@ import pytest
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations
@@ -26,7 +26,7 @@ EXECUTOR = "fogactors/tier-executor-light/executor"
 async def cancel(system, task_id, generation=0):
     """Store a cancellation as a submitter does, without telling the executors. Return the stored state."""
     result = TaskResult(task_id=task_id, name="", state="cancelled", generation=generation, finished=datetime.now(UTC))
-    return (await MemoryStore(system.store).cancel(result)).state
+    return (await local_store(system.store).cancel(result)).state
 
 
 class Recorded:
@@ -181,10 +181,10 @@ async def test_a_refresh_is_repeated_after_the_store_did_not_answer():
     async with anyio.create_task_group() as group:
         group.start_soon(known.run)
         await known.wait_loaded()
-        store.away = True
+        store.unavailable = True
         known.refresh()
         await eventually(lambda: store.refused > 0, "it is asked while it is away")
-        store.away, store.found = False, {"a": 0}
+        store.unavailable, store.found = False, {"a": 0}
         await eventually(lambda: of("a", 0) in known, "it is asked again")
         group.cancel_scope.cancel()
 

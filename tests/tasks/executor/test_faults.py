@@ -154,7 +154,7 @@ async def test_each_task_ends_once_under_random_faults(seed):
             await handle.outcome(10)
         await system.wait_idle()
         await nothing_in_hand(system)
-        assert system.store.sizes()["results"] == 80
+        assert len(system.store.keys("fog:result:*")) == 80
         ended = [event.task_id for event in system.recorder.of(TaskFinished)]
         assert len(ended) == len(set(ended))
 

@@ -11,7 +11,7 @@ import pytest
 from fogactors import Service
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
 from fogactors.ops.queues import set_paused
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.store.limits import Permit, Wait
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import (
@@ -139,13 +139,15 @@ async def test_waiting_counts_no_attempt_and_a_failed_attempt_frees_its_permit()
         assert [(await handle.outcome(1)).attempts for handle in handles] == [2, 1, 1, 1]
 
 
-async def test_a_cancelled_task_leaves_the_waiting_list(monkeypatch):
-    monkeypatch.setattr("fogactors.store.limits.PASS_AFTER_S", 3600)
+async def test_a_cancelled_task_leaves_the_waiting_list():
     shop = Shop(at_once=1)
-    async with shop.testing():
+    async with shop.testing() as fog:
         first, second, third = await shop.submit(3)
         await wait_limited(second)
+        await wait_limited(third)
         await second.cancel()
+        [key] = fog.store.keys("fog:limit:waiting:*")
+        await eventually(lambda: fog.store.execute("ZCARD", key) == 1, "one waiting task")
         await shop.finish([first, third])
     assert shop.started == [0, 2]
 
@@ -172,7 +174,7 @@ async def test_a_pause_hands_back_waiting_tasks():
 async def test_waiting_tasks_of_a_paused_queue_are_passed_and_run_after_the_pause():
     shop = Shop(at_once=1)
     async with shop.testing() as fog:
-        queue = MemoryStore(fog.store), CommandClient(fog.bus), ["tasks.normal"]
+        queue = local_store(fog.store), CommandClient(fog.bus), ["tasks.normal"]
         handles = await shop.submit(3)
         await wait_limited(handles[2])
         await set_paused(*queue, paused=True)
@@ -190,7 +192,7 @@ async def test_a_drain_hands_back_waiting_tasks_and_frees_the_permit():
         await fog.stop()
         await eventually(lambda: fog.ready("tasks.normal") == 3, "all tasks in their queue")
         assert not any(each.redelivered for each in await fog.peek("tasks.normal"))
-        assert await MemoryStore(fog.store).limits.acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
+        assert await local_store(fog.store).limits.acquire(Permit(f" {shop.work.name} ", "", "", "", 1, 0, 1)) is None
     assert shop.started == [0]
 
 
@@ -232,12 +234,12 @@ async def test_two_copies_that_wait_side_by_side_count_no_crash_and_run_once():
 async def test_without_the_store_limited_tasks_wait_and_others_run():
     shop = Shop(at_once=5)
     async with shop.testing(timings=fast(limit_poll_s=0.05)) as fog:
-        fog.store.away = True
+        fog.store.unavailable = True
         handles = await shop.submit(20)
         await shop.plain.submit()
         await fog.recorder.wait_for(TaskStarted, name=shop.plain.name)
         assert not shop.started
-        fog.store.away = False
+        fog.store.unavailable = False
         await shop.finish(handles)
         assert len(fog.recorder.of(LimitsUnavailable)) == 1
 
@@ -247,10 +249,10 @@ async def test_a_task_whose_permit_cannot_be_renewed_is_stopped_and_runs_again()
     async with shop.testing(limit_lease_s=1.0, timings=fast(limit_poll_s=0.05)) as fog:
         handles = await shop.submit(1)
         await fog.recorder.wait_for(TaskStarted)
-        fog.store.away = True
+        fog.store.unavailable = True
         await fog.recorder.wait_for(PermitLost, still_running=False)
         await eventually(lambda: not shop.running, "the end of the run")
-        fog.store.away = False
+        fog.store.unavailable = False
         await shop.finish(handles)
     assert shop.started == [0, 0]
 

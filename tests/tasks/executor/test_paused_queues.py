@@ -4,8 +4,7 @@ import pytest
 
 from fogactors.journal import Journal
 from fogactors.ops.queues import set_paused
-from fogactors.store import Keyspace, MemoryStore
-from fogactors.store.types import PAUSED_QUEUES
+from fogactors.store import PAUSED_QUEUES, Keyspace, local_store
 from fogactors.tasks.commands import CommandClient
 from fogactors.testing.kit import eventually
 from tests.tasks.fog_tasks import add
@@ -17,7 +16,7 @@ QUEUE = "tasks.normal"
 
 
 async def change(system, *, paused, consumers):
-    await set_paused(MemoryStore(system.store), CommandClient(system.bus), [QUEUE], paused=paused)
+    await set_paused(local_store(system.store), CommandClient(system.bus), [QUEUE], paused=paused)
     await eventually(lambda: system.broker.depths()[QUEUE].consumers == consumers, f"{consumers} consumers")
 
 
@@ -39,7 +38,7 @@ async def test_neither_its_executor_nor_a_helper_takes_tasks_until_it_is_resumed
 
 async def test_an_executor_that_missed_the_command_learns_the_pause_from_the_store():
     async with fog() as system:
-        await MemoryStore(system.store).join(PAUSED_QUEUES, QUEUE)
+        await local_store(system.store).join(PAUSED_QUEUES, QUEUE)
         system.kill("tier-executor-light")
         await assert_only_other_queues_run(system)
 
@@ -49,5 +48,5 @@ async def test_the_journal_keeps_a_pause(tmp_path):
         async with Journal.open(tmp_path, sync="normal") as journal:
             store = Keyspace()
             store.keep(journal)
-            assert await MemoryStore(store).members(PAUSED_QUEUES) == paused
-            await MemoryStore(store).join(PAUSED_QUEUES, QUEUE)
+            assert await local_store(store).members(PAUSED_QUEUES) == paused
+            await local_store(store).join(PAUSED_QUEUES, QUEUE)

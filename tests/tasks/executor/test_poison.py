@@ -68,13 +68,13 @@ async def test_a_task_that_keeps_losing_its_connection_runs_alone():
 
 async def test_without_the_store_lost_connections_isolate_a_task_but_do_not_end_it():
     async with fog() as system:
-        system.store.away = True
+        system.store.unavailable = True
         handle = await system.submit(tasks.hold, "a")
         for runs in range(1, CRASHES_ALLOWED + 4):
             await eventually(lambda n=runs: tasks.runs["a"] == n, "it runs")
             system.cut(EXECUTOR)
         await system.recorder.wait_for(TaskIsolated)
-        system.store.away = False
+        system.store.unavailable = False
         tasks.gate("a").set()
         assert await handle.result(5) == "a"
 

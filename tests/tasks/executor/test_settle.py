@@ -8,7 +8,7 @@ import pytest
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
-from fogactors.store import Keyspace, MemoryStore
+from fogactors.store import Keyspace, local_store
 from fogactors.tasks.events import (
     DuplicateResult,
     ResultStoreRecovered,
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.asyncio
 # -- the store is away
 
 
-@pytest.mark.parametrize("switch", ["away", "full"])
+@pytest.mark.parametrize("switch", ["unavailable", "full"])
 async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
     async with fog() as system:
         setattr(system.store, switch, True)
@@ -106,13 +106,13 @@ async def test_a_result_that_the_store_took_without_an_answer_is_no_duplicate():
 
 
 async def test_reads_do_not_delay_the_recovery_check():
-    store, told = MemoryStore(memory := Keyspace()), []
+    store, told = local_store(memory := Keyspace()), []
     its = GuardedStore(
         store, worker="w", emit=told.append, now=lambda: datetime.now(UTC), result_ttl_s=60, timings=FAST
     )
-    memory.away = True
+    memory.unavailable = True
     assert await its.record(TaskResult(task_id="a-1", name="t", state="failed", finished=datetime.now(UTC))) is None
-    memory.away = False
+    memory.unavailable = False
     task = TaskMessage(id="a-1", name="t", created=datetime.now(UTC))
     with anyio.fail_after(8):
         while isinstance(told[-1], ResultStoreUnavailable):  # as many look-ups come as there can
@@ -124,11 +124,11 @@ async def test_reads_do_not_delay_the_recovery_check():
 
 async def test_a_refused_result_is_published_again_before_the_task_is_requeued():
     async with fog() as system:
-        system.store.away = True
+        system.store.unavailable = True
         system.broker.faults.reject("results.pending", 2)
         handle = await system.submit(tasks.note, "a")
         await system.recorder.wait_for(TaskFinished)
-        system.store.away = False
+        system.store.unavailable = False
         assert await handle.result(5) == "a"
         assert tasks.runs["a"] == 1
         await nothing_in_hand(system)
@@ -136,11 +136,11 @@ async def test_a_refused_result_is_published_again_before_the_task_is_requeued()
 
 async def test_a_task_is_not_acknowledged_until_its_result_is_stored():
     async with fog(publish_timeout_s=0.15) as system:
-        system.store.away = True
+        system.store.unavailable = True
         system.broker.faults.reject("results.pending", 2)
         handle = await system.submit(tasks.note, "a")
         await eventually(lambda: tasks.runs["a"] == 2, "it runs again")
-        system.store.away = False
+        system.store.unavailable = False
         assert await handle.result(5) == "a"
 
 

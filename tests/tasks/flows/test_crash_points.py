@@ -8,7 +8,7 @@ import pytest
 from fogactors import Outcome, Submitter, chain, gather, task
 from fogactors.bus import MemoryBus
 from fogactors.errors import FogError
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.timings import Timings
 from tests.support.crash import Mortal
 from tests.tasks import crash_tasks
@@ -63,7 +63,7 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
     process, bus = Mortal(plan, lambda: None, once=True), MemoryBus(world.broker, name="submitter")
     await bus.open()
     submitter = Submitter(
-        process.bus("", bus), process.store(MemoryStore(world.store)), TIERS, now=world.now, timings=TIMINGS
+        process.bus("", bus), process.store(local_store(world.store)), TIERS, now=world.now, timings=TIMINGS
     )
     with suppress(FogError):
         await submitter.submission(flow).run(batch_size=2)
@@ -77,13 +77,13 @@ def play(schedule: Schedule) -> World:
         async with world.open():
             world.cut = schedule.scenes == ("outage",)
             flow_id, has_crashed = await submit_mortally(world, flow)
-            is_stored = world.store.flows.get(flow_id) is not None
+            is_stored = world.store.execute("EXISTS", f"fog:flow:{flow_id}")
             await anyio.sleep(3)
             world.cut = False
             with anyio.move_on_after(300):
-                while world.store.flows.due or not world.quiet():  # noqa: ASYNC110
+                while world.store.keys("fog:flow:due") or not world.quiet():  # noqa: ASYNC110
                     await anyio.sleep(1)
-            assert not world.store.flows.due, f"it hangs: {schedule}"
+            assert not world.store.keys("fog:flow:due"), f"it hangs: {schedule}"
             if is_stored:
                 result = world.store.result(flow_id)
                 found = result.error.type if result.error else bytes(result.value)

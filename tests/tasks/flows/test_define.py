@@ -64,7 +64,7 @@ async def test_a_wrong_flow_is_refused_before_anything_is_stored(message):
             await shop.submit(REFUSED[message]())
         (line,) = str(raised.value).splitlines()
         assert message in line.replace("tests.tasks.flows.shop.", "")
-        assert not fog.store.flows.due
+        assert not fog.store.keys("fog:flow:due")
 
 
 @dataclass

@@ -1,7 +1,6 @@
 """Flows in the test kit."""
 
 import itertools
-import math
 import threading
 from datetime import timedelta
 
@@ -13,7 +12,7 @@ from fogactors import Outcome, Results, chain, gather, traced
 from fogactors.errors import MessageTooLarge, ResultTimeout, StoreUnavailable, TaskCancelled, TaskFailed
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import edited
-from fogactors.store import MemoryStore
+from fogactors.store import local_store
 from fogactors.store.flows import PAGE
 from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskFinished, TaskRequeued
@@ -198,10 +197,10 @@ async def test_a_step_is_retried_with_the_same_input():
 async def test_the_dead_letter_of_a_step_is_replayed_after_its_flow_has_expired(edit, value):
     async with shop.testing() as fog:
         fog.fail_next(total, OSError)
-        handle = await gather([times.call(2)], into=total.options(retry=0)).submit()
+        await gather([times.call(2)], into=total.options(retry=0)).submit()
         letter = await fog.dead_letters.wait_for(task=total, timeout=30)
-        await eventually(lambda: handle not in fog.store.flows.due, "the end of the flow", timeout=30)
-        fog.store.flows.clock = lambda: math.inf
+        await eventually(lambda: not fog.store.keys("fog:flow:due"), "the end of the flow", timeout=30)
+        fog.store.delete("fog:flow:*")
         fog.store.expire_now("results")
         replay = replay_of(edited(letter, edit) if edit else letter)
         await fog.bus.publish(replay.exchange, replay.key, replay.message, timeout=5)
@@ -251,7 +250,7 @@ async def test_a_worker_that_missed_the_cancel_of_a_flow_stops_its_steps_when_it
     async with shop.testing() as fog:
         handle = await chain(hold.call("a")).submit()
         await reach("a")
-        await MemoryStore(fog.store).cancel(
+        await local_store(fog.store).cancel(
             TaskResult(task_id=handle.id, name="", state="cancelled", finished=fog.now())
         )
         await fog.executor().ask(Refresh())
@@ -272,10 +271,10 @@ async def test_a_step_that_ends_while_the_store_is_unavailable_is_joined_later()
     async with shop.testing() as fog:
         handle = await gather([hold.call("a")], into=total).submit()
         await reach("a")
-        fog.store.away = True
+        fog.store.unavailable = True
         seen.append("open a")
         await fog.recorder.wait_for(TaskFinished, name=hold.name)
-        fog.store.away = False
+        fog.store.unavailable = False
         assert await handle.result(30) == 1
 
 
@@ -283,10 +282,10 @@ async def test_a_step_whose_input_cannot_be_read_is_handed_back():
     async with shop.testing(skip_delays=False) as fog:
         handle = await chain(times.call(1), times.options(delay_s=16)).submit()
         await eventually(lambda: fog.ready("retry.4") + fog.ready("retry.16") == 1, "the delay")
-        fog.store.away = True
+        fog.store.unavailable = True
         fog.advance(16)
         await fog.recorder.wait_for(TaskRequeued)
-        fog.store.away = False
+        fog.store.unavailable = False
         assert await handle.result(30) == 4
 
 
@@ -294,11 +293,11 @@ async def test_paged_results_wait_for_the_store():
     async with shop.testing() as fog:
         handle = await gather([times.call(1)], into=paged_total.partial(gate="a")).submit()
         await reach("a")
-        fog.store.away = True
+        fog.store.unavailable = True
         seen.append("open a")
         with pytest.raises(ResultTimeout):
             await handle.result(0.2)
-        fog.store.away = False
+        fog.store.unavailable = False
         assert await handle.result(30) == 2
 
 
@@ -365,7 +364,7 @@ async def test_nothing_is_published_without_the_store_or_with_too_large_a_step()
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with raises(MessageTooLarge, "note"):
             await chain(times.call(1), note.call("x" * 600_000)).submit()
-        fog.store.away = True
+        fog.store.unavailable = True
         with pytest.raises(StoreUnavailable):
             await chain(times.call(1)).submit()
         assert fog.ready("tasks.normal") == 0

@@ -27,7 +27,7 @@ from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection as BrokerConnection
 from fogactors.bus.embedded.server.channel import ProtocolError, ServerChannel
 from fogactors.errors import BusError
-from fogactors.listener import accepting, bind
+from fogactors.listener import Alternatives, accepting, bind
 from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
@@ -57,7 +57,12 @@ CAPABILITIES: Final[dict[str, Any]] = {
 
 @asynccontextmanager
 async def serve(
-    broker: MemoryBroker, *, password: str, host: str = "127.0.0.1", port: int = 0
+    broker: MemoryBroker,
+    *,
+    password: str,
+    host: str = "127.0.0.1",
+    port: int = 0,
+    alternatives: Alternatives | None = None,
 ) -> AsyncGenerator[tuple[str, int]]:
     """Let other processes use the embedded broker. Yields the address and the port.
 
@@ -66,6 +71,7 @@ async def serve(
         password: whoever knows it may do everything, under any name.
         host: the address to listen at.
         port: 0 lets the system choose one.
+        alternatives: other protocols to serve on this port.
 
     Raises:
         OSError: nobody can listen there.
@@ -75,7 +81,7 @@ async def serve(
     factory = partial(ServerConnection, broker, password, connections)
     try:
         with bind(host, port) as sock:
-            async with accepting(sock, factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN):
+            async with accepting(sock, factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN, alternatives=alternatives):
                 yield sock.getsockname()[:2]
     finally:
         for each in tuple(connections):

@@ -1,16 +1,19 @@
-"""The switches of the store in memory, its clock, and the size of its state."""
+"""The fault switches of the embedded keyspace, and the limits on its memory."""
 
+import gc
+import time
+import weakref
 from datetime import UTC, datetime
 
 import anyio
 import pytest
-from msgspec import structs
 
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
-from fogactors.store import Claim, Keyspace, Lease, MemoryStore, ParkedLetter, done_channel
-from fogactors.store.memory import NOTICES_BUFFERED
-from tests.store.beats import write_beat
+from fogactors.store import Claim, Keyspace, Lease, ParkedLetter, Store, done_channel, local_store
+from fogactors.store.embedded.inbox import MAX_UNREAD
+from fogactors.store.limits import Permit
+from fogactors.testing.store import KitKeyspace
 
 pytestmark = pytest.mark.asyncio
 
@@ -58,34 +61,34 @@ async def listen_once(store):
 
 @pytest.fixture
 def keyspace() -> Keyspace:
-    return Keyspace()
+    return KitKeyspace()
 
 
 @pytest.fixture
-def store(keyspace) -> MemoryStore:
-    return MemoryStore(keyspace)
+def store(keyspace) -> Store:
+    return local_store(keyspace)
 
 
 @pytest.mark.parametrize(
-    "call", [*STORING.values(), *THE_REST.values(), listen_once, MemoryStore.open], ids=lambda call: None
+    "call", [*STORING.values(), *THE_REST.values(), listen_once, Store.open], ids=lambda call: None
 )
-async def test_every_method_raises_while_the_store_is_away(keyspace, store, call):
+async def test_every_method_raises_while_the_store_is_unavailable(keyspace, store, call):
     assert await store.acquire("master", "n1", 30.0) == LEASE
-    keyspace.away = True
+    keyspace.unavailable = True
     with pytest.raises(StoreUnavailable, match="cannot be reached"):
         await call(store)
     with pytest.raises(StoreUnavailable):
         store.beat_writer().write(BEAT, 90)
-    keyspace.away = False
+    keyspace.unavailable = False
     await call(store)
 
 
 async def test_listener_outlives_an_outage(keyspace, store):
     async with store.listen("c") as notices:
-        keyspace.away = True
+        keyspace.unavailable = True
         with pytest.raises(StoreUnavailable):
             await store.notify("c", "lost")
-        keyspace.away = False
+        keyspace.unavailable = False
         await store.notify("c", "heard")
         with anyio.fail_after(5):
             assert await anext(notices) == "heard"
@@ -122,59 +125,75 @@ async def test_dropped_notices_lose_the_notice_not_the_result(keyspace, store):
         with anyio.fail_after(5):
             assert await anext(notices) == "next"
     assert await store.result("me-1") == RESULT
-    assert keyspace.notices_lost == 1
 
 
 async def test_notices_of_a_listener_that_does_not_read_are_dropped(keyspace, store):
     async with store.listen("c") as notices:
-        for n in range(NOTICES_BUFFERED + 3):
+        for n in range(MAX_UNREAD + 3):
             keyspace.publish("c", str(n))
-        with anyio.fail_after(5):
-            assert [await anext(notices) for _ in range(2)] == ["0", "1"]
-    assert keyspace.notices_lost == 3
+        await store.close()
+        assert [each async for each in notices] == [str(n) for n in range(MAX_UNREAD)]
 
 
-async def test_expire_now(keyspace, store):
+async def test_expire_now_affects_only_the_selected_entries(keyspace, store):
     await store.record(RESULT)
-    write_beat(store, BEAT, 90)
+    await store.claim("k", "me-1", ttl_s=60)
     first = await store.acquire("master", "n1", 30)
     await store.acquire("other", "n1", 30)
 
     keyspace.expire_now("leases", "master")
-    assert (await store.holder("master"), await store.holder("other")) == (None, "n1")
+    keyspace.expire_now("claims")
+    assert await store.holder("other") == "n1"
     assert (await store.acquire("master", "n2", 30)).token > first.token
-    assert await store.beats() == [BEAT]
+    assert await store.claim("k", "me-9", ttl_s=60) == Claim("me-9", confirmed=False)
     assert await store.result("me-1") == RESULT
 
-    keyspace.expire_now("leases")
-    keyspace.expire_now("beats", "n1/executor")
-    keyspace.expire_now("results", "me-1")
-    assert await store.holder("other") is None
-    assert await store.beats() == []
-    assert await store.result("me-1") is None
+
+async def test_former_name_of_the_unavailable_switch_works(keyspace, store):
+    setattr(keyspace, "away", True)  # noqa: B010
+    with pytest.raises(StoreUnavailable):
+        await store.result("me-1")
 
 
-async def test_expire_now_for_keys_and_cancellations(keyspace, store):
-    await store.claim("k", "me-1", ttl_s=60)
-    await store.cancel(CANCELLED)
-    await store.cancel(structs.replace(CANCELLED, generation=1))
-    await store.letters.apply(None, [LETTER], 0)
-    kinds = ("results", "claims", "cancelled", "letters")
-    assert [keyspace.sizes()[kind] for kind in kinds] == [1, 1, 2, 1]
-    keyspace.expire_now("claims", "k")
-    keyspace.expire_now("cancelled", "1:me-2")
-    assert await store.claim("k", "me-9", ttl_s=60) == Claim("me-9", confirmed=False)
-    assert await store.cancelled() == {"me-2": 0}
+async def test_assigning_an_unknown_switch_raises(keyspace):
+    with pytest.raises(AttributeError):
+        keyspace.unreachable = True
+
+
+async def test_renewals_do_not_accumulate_memory():
+    keyspace = Keyspace()
+    keyspace.execute("SET", "lease", "owner")
+    for _ in range(5000):
+        keyspace.execute("PEXPIRE", "lease", 3_600_000)
+    assert len(keyspace.database._expiry_heap) < 2000
+
+
+async def test_unused_keyspace_is_garbage_collected():
+    keyspace = Keyspace()
+    await local_store(keyspace).record(RESULT)
+    reference = weakref.ref(keyspace)
+    del keyspace
+    gc.collect()
+    assert reference() is None
+
+
+async def test_setting_the_system_clock_moves_timestamps_but_not_leases(store, monkeypatch):
+    assert await store.limits.acquire(Permit("k", "c", "1", "1", 1, 0, 60)) is None
+    tomorrow = int(time.time()) + 86_400
+    monkeypatch.setattr(time, "time", lambda: tomorrow)
+    await store.history.append(b"chunk")
+    assert (await store.history.read(0)).first == tomorrow * 1_000_000
+    assert await store.limits.acquire(Permit("k", "c", "2", "2", 1, 0, 60)) is not None
 
 
 async def test_expired_results_leave_the_memory():
     now = 0.0
     keyspace = Keyspace(lambda: now)
-    store = MemoryStore(keyspace)
+    store = local_store(keyspace)
     for n in range(1000):
         await store.record(TaskResult(task_id=f"me-{n}", name="t", state="succeeded", finished=AT), ttl_s=10)
         now += 1
-    assert keyspace.sizes()["results"] == 10
+    assert len(keyspace.database.values) == 10
 
 
 async def test_every_call_lets_other_tasks_run(store):

@@ -1,0 +1,95 @@
+"""The started attempts of tasks, which are used to detect duplicate deliveries and crashes.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started |
+| `fog:attempt:starts:<generation>:<task id>` | set | Its unfinished starts |
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from fogactors.store.results import attempt_key, result_key
+from fogactors.store.transport import LuaScript, Operations, ttl_ms
+
+UNCOUNTED: Final = -1
+"""The return value of `begin` when starts cannot be counted. The attempt may run."""
+
+
+@dataclass(slots=True, frozen=True)
+class AttemptStart:
+    """The start of one copy of a task's attempt.
+
+    A crash between the publish of a retry and the ack of the original leaves two copies in the broker. Only one may
+    run, or each would use up all remaining attempts.
+
+    Args:
+        task_id: the task.
+        generation: the task's generation.
+        attempt: the number of the attempt.
+        mark: differs between two publishes of the same retry.
+        hops: the republish count of this copy.
+        start: identifies this delivery of the copy; `<worker>:<random>`.
+    """
+
+    task_id: str
+    generation: int
+    attempt: int
+    mark: str
+    hops: int
+    start: str = ""
+
+
+_BEGIN: Final = LuaScript("""
+-- KEYS: attempt, result, starts. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a later attempt
+-- or another copy has begun, otherwise the number of this copy's starts. If the task has a result, the attempt expires
+-- with it, as in RECORD. The set of starts has one more member, `of <copy>`, because an older client may change the
+-- attempt without the starts.
+local known = redis.call('TYPE', KEYS[1]).ok == 'string' and redis.call('GET', KEYS[1]) or ''
+local attempt, hops, mark = string.match(known, '^(%d+) (%d+) (.*)$')
+if attempt then
+  local begun, mine = tonumber(attempt), tonumber(ARGV[1])
+  if begun > mine or (begun == mine and (mark ~= ARGV[2] or tonumber(hops) > tonumber(ARGV[3]))) then return 0 end
+end
+local ttl = tonumber(ARGV[4])
+local record = redis.call('TYPE', KEYS[2]).ok == 'string' and redis.call('GET', KEYS[2])
+if record then
+  local readable, ended = pcall(cjson.decode, record)
+  local rest = redis.call('PTTL', KEYS[2])
+  if readable and rest > 0 and (ended['generation'] or 0) >= tonumber(ARGV[5]) then ttl = rest end
+end
+local copy = ARGV[1] .. ' ' .. ARGV[3] .. ' ' .. ARGV[2]
+redis.call('SET', KEYS[1], copy, 'PX', ttl)
+local of = 'of ' .. copy
+local is_set = redis.call('TYPE', KEYS[3]).ok == 'set'
+if not (known == copy and is_set and redis.call('SISMEMBER', KEYS[3], of) == 1) then redis.call('DEL', KEYS[3]) end
+redis.call('SADD', KEYS[3], of, ARGV[6])
+redis.call('PEXPIRE', KEYS[3], ttl)
+return redis.call('SCARD', KEYS[3]) - 1
+""")
+
+
+class AttemptOperations(Operations):
+    """The `Store` methods for attempts."""
+
+    async def begin(self, start: AttemptStart, *, ttl_s: float) -> int:
+        """Register the start of an attempt, for `ttl_s` seconds or until the task's result expires.
+
+        Returns:
+            0 if the attempt must not run, because a later attempt or another copy of this one has started. Otherwise,
+            the number of unfinished starts of this copy, including this one. Each of the others belongs to a process
+            that crashed or has not released its start yet.
+        """
+        keys = [attempt_key(start.generation, start.task_id), result_key(start.task_id), _starts_key(start)]
+        args = [start.attempt, start.mark, start.hops, ttl_ms(ttl_s), start.generation, start.start]
+        return int(await self.transport.run("begin an attempt", _BEGIN, keys, args))
+
+    async def release_start(self, start: AttemptStart) -> None:
+        """Remove a start that did not crash its process."""
+        await self.transport.command("release the start of an attempt", "SREM", _starts_key(start), start.start)
+
+
+def _starts_key(start: AttemptStart) -> str:
+    return f"fog:attempt:starts:{start.generation}:{start.task_id}"

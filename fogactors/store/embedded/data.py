@@ -1,0 +1,228 @@
+"""The keys of the embedded store, their expiry and their journal records.
+
+A string is a `bytes` object. Every other Redis type is a collection of fields, and each field is journaled separately,
+so the cost of a write does not depend on the size of the collection. Journal keys are decoded as Latin-1.
+
+| Journal kind | Journal key | Value |
+|---|---|---|
+| `string` | key | The string. The entry also has its expiry time. |
+| `<type>:<key>` | field | The value as MessagePack |
+| `expiry` | key | The expiry time of a collection |
+
+Streams can be large, so their entries are stored as journal chunks, and only the chunk numbers stay in memory.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, Literal, get_args
+
+from msgspec import msgpack
+
+from fogactors.store.transport import is_transient
+
+if TYPE_CHECKING:
+    from fogactors.journal import Journal
+
+Kind = Literal["hash", "set", "zset", "list", "stream"]
+
+SWEEP_BATCH: Final = 2000
+"""The maximum number of expired keys that one request deletes."""
+_WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+
+
+class ReplyError(Exception):
+    """An error that Redis would also return. Scripts can catch it with `redis.pcall`."""
+
+
+class Collection:
+    """A hash, set, sorted set, list or stream.
+
+    Attributes:
+        fields: Hash values by field, `None` by set member, scores by sorted set member, list items by sequence number,
+            or chunk numbers by stream ID.
+        order: The sorted fields of a list or stream, or the sorted `(score, member)` pairs of a sorted set.
+    """
+
+    __slots__ = ("fields", "kind", "order")
+
+    def __init__(self, kind: Kind) -> None:
+        self.kind = kind
+        self.fields: dict[bytes, Any] = {}
+        self.order: Any = None
+        if kind not in ("hash", "set"):
+            from sortedcontainers import SortedList  # pyright: ignore[reportMissingTypeStubs]
+
+            self.order = SortedList()
+
+    def put(self, field: bytes, value: Any) -> None:
+        if self.order is not None:
+            if field in self.fields:
+                self.pop(field)
+            self.order.add((value, field) if self.kind == "zset" else field)
+        self.fields[field] = value
+
+    def pop(self, field: bytes) -> Any:
+        value = self.fields.pop(field)
+        if self.order is not None:
+            self.order.remove((value, field) if self.kind == "zset" else field)
+        return value
+
+
+class Database:
+    """The keys and their values. All changes go through these methods, which write them to the journal.
+
+    Attributes:
+        now: The Unix time of the current request. It does not advance while a script runs.
+        expiries: Unix times by key.
+        writes: The number of changes that were passed to the journal.
+    """
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.values: dict[bytes, bytes | Collection] = {}
+        self.expiries: dict[bytes, float] = {}
+        self.journal: Journal | None = None
+        self.writes = 0
+        self._expiry_heap: list[tuple[float, bytes]] = []
+        self._unsaved_chunks: dict[int, bytes] = {}
+        self._last_chunk = 0
+
+    def keep(self, journal: Journal) -> None:
+        """Load the saved keys, and write all further changes to the journal."""
+        for key, (expires, value) in journal.entries.pop("string", {}).items():
+            self.set_string(key.encode("latin-1"), value, expires)
+        for kind in get_args(Kind):
+            for name in [name for name in journal.entries if name.startswith(f"{kind}:")]:
+                collection = self.values[name.partition(":")[2].encode("latin-1")] = Collection(kind)
+                for field, (_, value) in journal.entries.pop(name).items():
+                    collection.put(field.encode("latin-1"), msgpack.decode(value))
+                if kind == "stream":
+                    self._last_chunk = max(self._last_chunk, *collection.fields.values())
+        for key, (_, value) in journal.entries.pop("expiry", {}).items():
+            self._schedule(key.encode("latin-1"), float(value))
+        self.journal = journal
+
+    def get(self, key: bytes) -> bytes | Collection | None:
+        if self.expiries.get(key, math.inf) <= self.now:
+            self.delete(key)
+        return self.values.get(key)
+
+    def string(self, key: bytes) -> bytes | None:
+        value = self.get(key)
+        if isinstance(value, Collection):
+            raise ReplyError(_WRONG_TYPE)
+        return value
+
+    def collection(self, kind: Kind, key: bytes) -> Collection:
+        """Return a collection for reading. It is empty if the key does not exist."""
+        value = self.get(key)
+        if value is None:
+            return Collection(kind)
+        if isinstance(value, bytes) or value.kind != kind:
+            raise ReplyError(_WRONG_TYPE)
+        return value
+
+    def set_string(self, key: bytes, value: bytes, expires: float | None) -> None:
+        if key in self.values:
+            self.delete(key)
+        self.values[key] = value
+        if expires is not None:
+            self._schedule(key, expires)
+        if journal := self._journal_for(key):
+            journal.put("string", key.decode("latin-1"), value, expires)
+
+    def put(self, kind: Kind, key: bytes, field: bytes, value: Any) -> int:
+        """Set a field of a collection. Return 1 if the field is new, otherwise 0."""
+        collection = self.values[key] = self.collection(kind, key)
+        is_new = field not in collection.fields
+        collection.put(field, value)
+        if journal := self._journal_for(key):
+            journal.put(f"{kind}:{key.decode('latin-1')}", field.decode("latin-1"), msgpack.encode(value))
+        return int(is_new)
+
+    def remove(self, kind: Kind, key: bytes, fields: Iterable[bytes]) -> int:
+        """Remove fields from a collection, and delete it if it becomes empty. Return the number of removed fields."""
+        collection = self.collection(kind, key)
+        found = {field for field in fields if field in collection.fields}
+        for field in found:
+            self._drop_field(kind, key, field, collection.pop(field))
+        if found and not collection.fields:
+            self.delete(key)
+        return len(found)
+
+    def delete(self, key: bytes) -> None:
+        """Delete an existing key."""
+        value = self.values.pop(key)
+        self.expiries.pop(key, None)
+        if isinstance(value, Collection):
+            for field, content in value.fields.items():
+                self._drop_field(value.kind, key, field, content)
+        if journal := self._journal_for(key):
+            journal.drop("string" if isinstance(value, bytes) else "expiry", key.decode("latin-1"))
+
+    def _drop_field(self, kind: str, key: bytes, field: bytes, value: Any) -> None:
+        if kind == "stream":
+            self._unsaved_chunks.pop(value, None)
+        if journal := self._journal_for(key):
+            journal.drop(f"{kind}:{key.decode('latin-1')}", field.decode("latin-1"))
+            if kind == "stream":
+                journal.put_chunk(value, None)
+
+    def _journal_for(self, key: bytes) -> Journal | None:
+        """Return the journal and count a write, unless changes to this key are not saved."""
+        if self.journal is None or is_transient(key):
+            return None
+        self.writes += 1
+        return self.journal
+
+    # -- Expiry
+
+    def expire(self, key: bytes, at: float) -> None:
+        """Set the expiry time of an existing key."""
+        value = self.values[key]
+        if isinstance(value, bytes):
+            self.set_string(key, value, at)
+            return
+        self._schedule(key, at)
+        if journal := self._journal_for(key):
+            journal.put("expiry", key.decode("latin-1"), repr(at).encode())
+
+    def _schedule(self, key: bytes, at: float) -> None:
+        self.expiries[key] = at
+        heapq.heappush(self._expiry_heap, (at, key))
+        # Renewing or deleting a key leaves a stale pair in the heap. An occasional rebuild is cheaper than a search.
+        if len(self._expiry_heap) > 2 * len(self.expiries) + 1000:
+            self._expiry_heap = sorted((due, each) for each, due in self.expiries.items())
+
+    def sweep(self) -> None:
+        """Delete a batch of expired keys."""
+        for _ in range(SWEEP_BATCH):
+            if not self._expiry_heap or self._expiry_heap[0][0] > self.now:
+                return
+            self.get(heapq.heappop(self._expiry_heap)[1])
+
+    # -- Stream entries
+
+    def add_chunk(self, key: bytes, chunk: bytes) -> int:
+        """Store the content of a stream entry and return its number. It stays in memory until it is saved."""
+        number = self._last_chunk = self._last_chunk + 1
+        if journal := self._journal_for(key):
+            if journal.last_error:  # Chunks would accumulate in memory while the disk is full.
+                raise ReplyError(journal.last_error)
+
+            def evict(error: str) -> None:
+                if not error:
+                    self._unsaved_chunks.pop(number, None)
+
+            journal.put_chunk(number, chunk)
+            journal.on_saved(evict)
+        self._unsaved_chunks[number] = chunk
+        return number
+
+    def chunk(self, number: int) -> bytes:
+        if self.journal is None or number in self._unsaved_chunks:
+            return self._unsaved_chunks[number]
+        return self.journal.read_chunk(number)

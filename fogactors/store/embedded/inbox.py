@@ -1,0 +1,44 @@
+"""The client-side buffer of a subscription to the embedded store."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+MAX_UNREAD: Final = 10_000
+"""The maximum number of unread notifications. Later ones are dropped."""
+
+
+class Inbox:
+    """An asynchronous iterator over the notifications of one channel."""
+
+    def __init__(self, channel: str) -> None:
+        self.channel = channel
+        self._payloads: deque[str] = deque()
+        self._changed = anyio.Event()
+        self._end: Exception | None = None
+
+    def put(self, channel: str, payload: str) -> None:
+        if channel == self.channel and len(self._payloads) < MAX_UNREAD:
+            self._payloads.append(payload)
+            self._changed.set()
+
+    def close(self, error: Exception | None = None) -> None:
+        """Stop the iteration, or make it raise an error. Only the first call has an effect."""
+        self._end = self._end or error or StopAsyncIteration()
+        self._changed.set()
+
+    def __aiter__(self) -> Inbox:
+        return self
+
+    async def __anext__(self) -> str:
+        await checkpoint()
+        while not self._payloads:
+            if self._end is not None:
+                raise self._end
+            self._changed = anyio.Event()
+            await self._changed.wait()
+        return self._payloads.popleft()

@@ -1,0 +1,183 @@
+"""The embedded equivalent of a Redis server."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from fogactors.errors import StoreError, StoreRejected, StoreUnavailable
+from fogactors.store.embedded.commands import COMMANDS
+from fogactors.store.embedded.data import Database, ReplyError
+from fogactors.store.embedded.lua import LuaSandbox
+from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.transport import SCRIPTS, Argument
+
+if TYPE_CHECKING:
+    from fogactors.journal import Journal
+
+Subscriber = Callable[[str, str], None]
+"""A callback that receives the channel and the payload of a notification."""
+
+
+class Keyspace:
+    """The data that the clients of an embedded store share, with switches that simulate Redis failures.
+
+    Use it from one event loop at a time. Other threads may call `execute` and `transact` on transient keys.
+
+    Args:
+        clock: Returns monotonic seconds, so that setting the system clock does not expire keys or leases.
+
+    Attributes:
+        unavailable: Makes every request raise `StoreUnavailable`. The data is kept.
+        full: Makes writes that need memory raise `StoreUnavailable`, as when Redis reaches `maxmemory`.
+        drop_notices: Silently discards notifications, as when a subscriber is reconnecting.
+    """
+
+    # Slots make an assignment to a misspelled switch an error.
+    __slots__ = (
+        "__weakref__", "_clock", "_epoch", "_has_written", "_lock", "_lua", "_outbox", "_subscribers", "_unsaved",
+        "_wall_clock", "database", "drop_notices", "full", "unavailable",
+    )  # fmt: skip
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.unavailable = False
+        self.full = False
+        self.drop_notices = False
+        self.database = Database()
+        self._clock = clock
+        self._epoch = time.time() - clock()
+        self._lock = threading.RLock()
+        self._lua: LuaSandbox | None = None
+        self._subscribers: dict[str, list[Subscriber]] = {}
+        self._unsaved = 0  # The number of requests whose writes the journal has not saved yet.
+        # The state of the current request.
+        self._outbox: list[tuple[str, str]] = []
+        self._has_written = False
+        self._wall_clock = True
+
+    def keep(self, journal: Journal) -> None:
+        """Load the data of the previous process from a journal, and save all further changes there."""
+        self.database.keep(journal)
+
+    # -- Requests
+
+    def submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], *, durable: bool) -> None:
+        """Run a client's commands atomically, and then send the notifications and the response.
+
+        Both wait until the journal has saved this request and all earlier ones, so that no client observes a write
+        that a crash could undo. If saving fails, only the requests that wrote something fail.
+
+        Args:
+            commands: The name and the arguments of each command.
+            respond: Receives the list of replies, or a `StoreError`.
+            durable: If false, the response and the notifications do not wait for the journal.
+        """
+        database, response = self.database, None
+        with self._lock:
+            database.now = self._clock() + self._epoch
+            database.sweep()
+            writes = database.writes
+            try:
+                response = self.transact(commands)
+            except StoreError as error:
+                response = error
+            notifications, self._outbox = self._outbox, []
+            must_save = durable and database.writes > writes
+
+        def finish(error: str) -> None:
+            self._unsaved -= must_save
+            for channel, payload in notifications:
+                self.publish(channel, payload)
+            respond(StoreUnavailable(error) if error and must_save else response)
+
+        self._unsaved += must_save
+        if durable and self._unsaved and database.journal is not None:
+            database.journal.on_saved(finish)
+        else:
+            finish("")
+
+    def transact(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        """Run a client's commands atomically, without waiting for the journal. Raises `StoreError`."""
+        if self.unavailable:
+            raise StoreUnavailable("the store cannot be reached")
+        with self._lock:
+            return [self.execute(*command) for command in commands]
+
+    def execute(self, *command: Argument) -> Any:
+        """Run one Redis command, even while the store is `unavailable`.
+
+        Returns:
+            The reply: `bytes`, `int`, `None`, or a list of replies.
+
+        Raises:
+            StoreUnavailable: The command failed, as it would on Redis.
+            StoreRejected: The command, an option or the script is not supported.
+        """
+        name, *args = to_bytes(command)
+        with self._lock:
+            self.database.now = self._clock() + self._epoch
+            self._has_written, self._wall_clock = False, True
+            try:
+                reply = self._run_script(*args) if name == b"EVALSHA" else self._dispatch(name, args)
+            except ReplyError as error:
+                raise StoreUnavailable(str(error)) from error
+            except NotImplementedError as error:
+                raise StoreRejected(str(error)) from error
+            except (TypeError, ValueError, LookupError) as error:
+                raise StoreRejected(f"the embedded store does not support these arguments: {error}") from error
+        return reply.encode() if isinstance(reply, str) else reply
+
+    def _run_script(self, sha: bytes, key_count: bytes, *args: bytes) -> Any:
+        script = SCRIPTS.get(sha.decode())
+        if script is None:
+            raise NotImplementedError(
+                "`fogactors up` does not know this script; run the same version of fogactors there and in its clients"
+            )
+        if script.source.startswith("#!lua"):
+            self._check_memory()
+        self._wall_clock = script.wall_clock
+        self._lua = self._lua or LuaSandbox(self._dispatch)
+        return self._lua.run(script.source, args[: int(key_count)], args[int(key_count) :])
+
+    def _dispatch(self, name: bytes, args: Sequence[bytes]) -> Any:
+        name = name.upper()
+        if found := COMMANDS.get(name):
+            function, effect = found
+            if effect == "allocates" and not self._has_written:  # Redis lets a script finish once it has written.
+                self._check_memory()
+            self._has_written |= effect != "reads"
+            return function(self.database, *args)
+        if name == b"PUBLISH":
+            channel, payload = (each.decode() for each in args)
+            self._outbox.append((channel, payload))
+            return len(self._subscribers.get(channel, ()))
+        if name == b"TIME":
+            now = time.time() if self._wall_clock else self.database.now
+            return [b"%d" % part for part in divmod(round(now * 1e6), 1_000_000)]
+        if name == b"PING":
+            return "PONG"
+        raise NotImplementedError(f"the embedded store does not support the command {name.decode('latin-1')}")
+
+    def _check_memory(self) -> None:
+        if self.full:
+            raise ReplyError("OOM the store is full and rejects writes")
+
+    # -- Notifications
+
+    def subscribe(self, channel: str, subscriber: Subscriber) -> None:
+        """Pass a channel's notifications to a callback."""
+        self._subscribers.setdefault(channel, []).append(subscriber)
+
+    def unsubscribe(self, channel: str, subscriber: Subscriber) -> None:
+        """Remove a callback that `subscribe` added."""
+        self._subscribers[channel].remove(subscriber)
+        if not self._subscribers[channel]:
+            del self._subscribers[channel]
+
+    def publish(self, channel: str, payload: str) -> None:
+        """Deliver a notification immediately."""
+        if not self.drop_notices:
+            for subscriber in self._subscribers.get(channel, ()):
+                subscriber(channel, payload)

@@ -1,0 +1,69 @@
+"""The transport to a keyspace in the same process."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import anyio
+from anyio.lowlevel import checkpoint
+
+from fogactors.errors import StoreError
+from fogactors.store.clock import Clock
+from fogactors.store.embedded.inbox import Inbox
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.transport import Argument, BlockingTransport, Notices, Transport
+
+
+class LocalTransport(Transport):
+    """A transport that calls a keyspace directly.
+
+    Each request first yields to the event loop, so that the races between Redis clients also occur in tests.
+    """
+
+    is_local = True
+
+    def __init__(self, keyspace: Keyspace, clock: Clock) -> None:
+        super().__init__(clock)
+        self._keyspace = keyspace
+        self._inboxes: set[Inbox] = set()
+
+    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
+        await checkpoint()
+        self.check_open(what)
+        responses: list[Any] = []
+        responded = anyio.Event()
+
+        def respond(response: Any) -> None:
+            responses.append(response)
+            responded.set()
+
+        self._keyspace.submit([to_bytes(command)], respond, durable=durable)
+        if not responses:
+            await responded.wait()
+        [response] = responses
+        if isinstance(response, StoreError):
+            raise response
+        return response[0]
+
+    @asynccontextmanager
+    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
+        await self.command("listen", "PING", durable=False)
+        inbox = Inbox(channel)
+        self._inboxes.add(inbox)
+        self._keyspace.subscribe(channel, inbox.put)
+        try:
+            yield inbox
+        finally:
+            self._keyspace.unsubscribe(channel, inbox.put)
+            self._inboxes.remove(inbox)
+            inbox.close()
+
+    def blocking(self) -> BlockingTransport:
+        return BlockingTransport(lambda _what, commands: self._keyspace.transact(commands), lambda: None)
+
+    async def disconnect(self) -> None:
+        for inbox in self._inboxes:
+            inbox.close()

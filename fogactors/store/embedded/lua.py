@@ -1,0 +1,113 @@
+"""A sandbox that runs scripts as Redis does: in Lua 5.1, with the same conversions of arguments and replies.
+
+Scripts can use `redis.call`, `redis.pcall`, `cjson.decode` and the pure parts of the standard library. They cannot
+reach Python or the operating system, load code, or create global variables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from typing import Any, Final, NoReturn, cast
+
+import msgspec
+
+from fogactors.store.embedded.data import ReplyError
+
+_COMPILER: Final = """
+local call, protected_call, decode, null = ...
+local function undefined(_, name) error('the script accessed the undefined global variable ' .. name, 2) end
+local globals = setmetatable({
+  redis = {call = call, pcall = protected_call}, cjson = {decode = decode, null = null},
+  math = math, string = string, table = table,
+  assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs, pcall = pcall, select = select,
+  tonumber = tonumber, tostring = tostring, type = type, unpack = unpack,
+}, {__index = undefined, __newindex = undefined})
+return function(source) return setfenv(assert(loadstring('local KEYS, ARGV = ...; ' .. source, '=script')), globals) end
+"""
+_JSON_NULL: Final = object()
+
+
+class LuaSandbox:
+    """A Lua runtime and its compiled scripts.
+
+    Args:
+        dispatch: Runs a command, given its name and its arguments.
+    """
+
+    def __init__(self, dispatch: Callable[[bytes, Sequence[bytes]], Any]) -> None:
+        self._dispatch = dispatch
+        self._lupa: Any = import_module("lupa.lua51")  # Processes that run no scripts do not load the library.
+        runtime = self._lupa.LuaRuntime(
+            encoding=None, register_eval=False, register_builtins=False, attribute_filter=_deny_attribute
+        )
+        self._table = runtime.table_from
+        self._compile = runtime.execute(_COMPILER, self._call, self._protected_call, self._decode, _JSON_NULL)
+        self._compiled: dict[str, Any] = {}
+
+    def run(self, source: str, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
+        """Run a script and return its reply. Raises `ReplyError` if the script or one of its commands fails."""
+        try:
+            if source not in self._compiled:
+                self._compiled[source] = self._compile(source.removeprefix("#!lua").encode())
+            return self._to_reply(self._compiled[source](self._table(keys), self._table(args)))
+        except self._lupa.LuaError as error:
+            raise ReplyError(f"ERR {error}") from error
+
+    def _call(self, name: bytes, *args: Any) -> Any:
+        return self._from_reply(self._dispatch(name, [arg if type(arg) is bytes else _number(arg) for arg in args]))
+
+    def _protected_call(self, name: bytes, *args: Any) -> Any:
+        try:
+            return self._call(name, *args)
+        except ReplyError as error:
+            return self._table({b"err": str(error).encode()})
+
+    def _from_reply(self, reply: Any) -> Any:
+        if isinstance(reply, str):
+            return self._table({b"ok": reply.encode()})
+        if isinstance(reply, list):
+            return self._table([self._from_reply(each) for each in cast("list[Any]", reply)])
+        return False if reply is None else reply
+
+    def _to_reply(self, value: Any) -> Any:
+        if value is None or value is False:
+            return None
+        if isinstance(value, bytes):
+            return value
+        if isinstance(value, int | float):
+            return int(value)
+        if error := value[b"err"]:
+            raise ReplyError(error.decode(errors="replace"))
+        items: list[Any] = []
+        while (item := value[len(items) + 1]) is not None:
+            items.append(self._to_reply(item))
+        return value[b"ok"] or items
+
+    def _decode(self, text: bytes) -> Any:
+        try:
+            return self._from_json(msgspec.json.decode(text))
+        except (msgspec.DecodeError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise ReplyError(f"ERR cannot decode JSON: {error}") from error
+
+    def _from_json(self, value: Any) -> Any:
+        if isinstance(value, str):
+            return value.encode()
+        if isinstance(value, dict):
+            fields = cast("dict[str, Any]", value)
+            return self._table({key.encode(): self._from_json(each) for key, each in fields.items()})
+        if isinstance(value, list):
+            return self._table([self._from_json(each) for each in cast("list[Any]", value)])
+        if value is None:
+            return _JSON_NULL
+        return value if isinstance(value, bool) else float(value)
+
+
+def _number(value: Any) -> bytes:
+    if type(value) not in (int, float):
+        raise ReplyError("ERR Lua redis lib command arguments must be strings or integers")
+    return repr(value).encode()
+
+
+def _deny_attribute(_target: object, name: object, _is_setting: bool) -> NoReturn:
+    raise ReplyError(f"ERR scripts cannot access the Python attribute {name!r}")

@@ -1,0 +1,71 @@
+"""The protocol between `fogactors up` and its store clients.
+
+A client sends `HEADER`, whose first byte distinguishes it from an AMQP client on the same port. All further data is in
+frames, each prefixed with its length in four bytes. The client's first frame is the password, and the reply to it has
+the ID 0. All other frames are MessagePack. Requests are pipelined, and replies can arrive out of order.
+
+The commands are those of Redis. RESP and redis-py are not used, because importing that library would add about 0.1 s
+to every CLI command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from msgspec import Struct, msgpack
+
+from fogactors.store.transport import Argument
+
+HEADER: Final = b"FOGSTOR1"
+MAX_REQUEST_BYTES: Final = 64 * 1024 * 1024
+
+
+class StoreRequest(Struct, array_like=True):
+    """Commands to run atomically. If `channels` is set, it first replaces the connection's subscriptions."""
+
+    id: int
+    commands: list[list[bytes]]
+    durable: bool = True
+    channels: list[str] | None = None
+
+
+class StoreReply(Struct, array_like=True, tag=0):
+    """The reply to each command of a request, or an error. `is_rejected` means that a retry cannot succeed."""
+
+    id: int
+    values: list[Any] = []
+    error: str = ""
+    is_rejected: bool = False
+
+
+class StoreNotification(Struct, array_like=True, tag=1):
+    """A message on a subscribed channel."""
+
+    channel: str
+    payload: str
+
+
+decode_request: Final = msgpack.Decoder(StoreRequest).decode
+decode_reply: Final = msgpack.Decoder[StoreReply | StoreNotification](StoreReply | StoreNotification).decode
+
+
+def to_bytes(command: Iterable[Argument]) -> list[bytes]:
+    """Encode the words of a command as a Redis client does."""
+    return [word if isinstance(word, bytes) else str(word).encode() for word in command]
+
+
+def frame(content: Struct | bytes) -> bytes:
+    """Encode a frame."""
+    body = content if isinstance(content, bytes) else msgpack.encode(content)
+    return len(body).to_bytes(4) + body
+
+
+def pop_frame(buffer: bytearray) -> bytearray | None:
+    """Remove the first frame from a buffer and return its body, or `None` if it is incomplete."""
+    end = 4 + int.from_bytes(buffer[:4])
+    if len(buffer) < end:
+        return None
+    body = buffer[4:end]
+    del buffer[:end]
+    return body

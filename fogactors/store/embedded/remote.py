@@ -1,0 +1,220 @@
+"""The transport to the keyspace of `fogactors up` in another process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import Any, Final, cast
+
+import anyio
+from msgspec import DecodeError
+
+from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable
+from fogactors.store.clock import clock_of
+from fogactors.store.embedded.inbox import Inbox
+from fogactors.store.embedded.protocol import (
+    HEADER,
+    MAX_REQUEST_BYTES,
+    StoreReply,
+    StoreRequest,
+    decode_reply,
+    frame,
+    pop_frame,
+    to_bytes,
+)
+from fogactors.store.transport import Argument, BlockingTransport, Notices, Transport
+
+REPLY_TIMEOUT_S: Final = 5.0
+
+
+class RemoteTransport(Transport):
+    """A transport with one pipelined connection, which it opens on demand.
+
+    Args:
+        url: The `amqp://` URL of `fogactors up`.
+    """
+
+    def __init__(self, url: str) -> None:
+        super().__init__(clock_of(url))
+        self._hosts = parse_hosts(url)
+        self._connection: _StoreClientProtocol | None = None
+        self._connecting = anyio.Lock()
+
+    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
+        connection = await self._connect(what)
+        return _values(what, await connection.request([to_bytes(command)], durable=durable))[0]
+
+    @asynccontextmanager
+    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
+        connection, inbox = await self._connect("listen"), Inbox(channel)
+        connection.inboxes.add(inbox)
+        try:
+            _values("listen", await connection.update_subscriptions())
+            yield inbox
+        finally:
+            inbox.close()
+            connection.inboxes.remove(inbox)
+            connection.update_subscriptions()
+
+    def blocking(self) -> BlockingTransport:
+        connection = _BlockingConnection(self._hosts)
+        return BlockingTransport(connection.transact, connection.close)
+
+    async def disconnect(self) -> None:
+        if self._connection is not None:
+            for inbox in self._connection.inboxes:
+                inbox.close()
+            self._connection.abort("this client is closed")
+
+    async def _connect(self, what: str) -> _StoreClientProtocol:
+        self.check_open(what)
+        if self._connection is not None and not self._connection.failure:
+            return self._connection
+        try:
+            with anyio.fail_after(REPLY_TIMEOUT_S):
+                async with self._connecting:
+                    if self._connection is None or self._connection.failure:
+                        self._connection = await self._log_in(what)
+                    return self._connection
+        except OSError as error:
+            raise _unreachable(what, error) from error
+
+    async def _log_in(self, what: str) -> _StoreClientProtocol:
+        connection = _StoreClientProtocol(self._hosts)
+        await asyncio.get_running_loop().create_connection(lambda: connection, *self._hosts.hosts[0])
+        try:
+            _values(what, await connection.send(0, _login(self._hosts)))
+            self.check_open(what)
+        except BaseException:
+            connection.abort("the login failed")
+            raise
+        return connection
+
+
+class _StoreClientProtocol(asyncio.Protocol):
+    """A connection that matches replies to requests. `failure` is the reason why it was closed."""
+
+    def __init__(self, hosts: Hosts) -> None:
+        self.inboxes: set[Inbox] = set()
+        self.failure: StoreReply | None = None
+        self._hosts = hosts
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._buffer = bytearray()
+        self._ids = count(1)
+        self._pending: dict[int, tuple[asyncio.Future[StoreReply], asyncio.TimerHandle]] = {}
+
+    def request(
+        self, commands: list[list[bytes]], *, durable: bool, channels: list[str] | None = None
+    ) -> asyncio.Future[StoreReply]:
+        request = StoreRequest(next(self._ids), commands, durable, channels)
+        data = frame(request)
+        if len(data) > MAX_REQUEST_BYTES:
+            raise MessageTooLarge(f"a store request has {len(data)} bytes; the limit is {MAX_REQUEST_BYTES}")
+        return self.send(request.id, data)
+
+    def update_subscriptions(self) -> asyncio.Future[StoreReply]:
+        return self.request([], durable=False, channels=[inbox.channel for inbox in self.inboxes])
+
+    def send(self, request_id: int, data: bytes) -> asyncio.Future[StoreReply]:
+        future: asyncio.Future[StoreReply] = self._loop.create_future()
+        if self.failure:
+            future.set_result(self.failure)
+            return future
+        # The timer outlives a cancelled caller, so a dead connection is replaced even if all callers time out sooner.
+        timer = self._loop.call_later(REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
+        self._pending[request_id] = future, timer
+        if not self._transport.is_closing():
+            self._transport.write(data)
+        return future
+
+    def abort(self, reason: str, *, is_rejected: bool = False) -> None:
+        self.failure = self.failure or StoreReply(0, error=reason, is_rejected=is_rejected)
+        self._transport.abort()
+        for request_id in list(self._pending):
+            self._resolve(request_id, self.failure)
+        for inbox in self.inboxes:
+            inbox.close(StoreUnavailable(f"listen: {reason}"))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.abort("the connection to the store was lost")
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if self._buffer.startswith(b"AMQP"):  # An AMQP server replies to an unknown protocol with its own header.
+            reason = (
+                f"{self._hosts} has no store, or is an older version of `fogactors up`; "
+                "set FOGACTORS_STORE__URL to a Redis URL, or upgrade `fogactors up`"
+            )
+            self.abort(reason, is_rejected=True)
+        while (body := pop_frame(self._buffer)) is not None:
+            message = decode_reply(body)
+            if isinstance(message, StoreReply):
+                self._resolve(message.id, message)
+            else:
+                for inbox in self.inboxes:
+                    inbox.put(message.channel, message.payload)
+
+    def _resolve(self, request_id: int, reply: StoreReply) -> None:
+        future, timer = self._pending.pop(request_id)
+        timer.cancel()
+        if not future.done():
+            future.set_result(reply)
+
+
+class _BlockingConnection:
+    """A connection for a thread without an event loop. It reconnects on the first request after an error."""
+
+    def __init__(self, hosts: Hosts) -> None:
+        self._hosts = hosts
+        self._socket: socket.socket | None = None
+
+    def transact(self, what: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        request = StoreRequest(1, [to_bytes(command) for command in commands], durable=False)
+        try:
+            if self._socket is None:
+                self._socket = socket.create_connection(self._hosts.hosts[0], REPLY_TIMEOUT_S)
+                _values(what, _exchange(self._socket, _login(self._hosts)))
+            return _values(what, _exchange(self._socket, frame(request)))
+        except StoreRejected:
+            self.close()
+            raise
+        except (OSError, DecodeError) as error:
+            self.close()
+            raise _unreachable(what, error) from error
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+
+def _exchange(sock: socket.socket, request: bytes) -> StoreReply:
+    sock.sendall(request)
+    buffer = bytearray()
+    while (body := pop_frame(buffer)) is None:
+        if not (data := sock.recv(65_536)):
+            raise ConnectionError("the connection was closed")
+        buffer += data
+    return cast("StoreReply", decode_reply(body))
+
+
+def _login(hosts: Hosts) -> bytes:
+    return HEADER + frame(hosts.password.encode())
+
+
+def _values(what: str, reply: StoreReply) -> list[Any]:
+    if reply.error:
+        raise (StoreRejected if reply.is_rejected else StoreUnavailable)(f"{what}: {reply.error}")
+    return reply.values
+
+
+def _unreachable(what: str, error: Exception) -> StoreUnavailable:
+    return StoreUnavailable(f"{what}: the store cannot be reached: {str(error) or 'timed out'}")

@@ -1,0 +1,145 @@
+"""The server through which other processes use the store of `fogactors up`."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import socket
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any, Final, cast
+
+from msgspec import DecodeError, Struct
+
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.server import serve as serve_broker
+from fogactors.errors import StoreError, StoreRejected
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.protocol import (
+    HEADER,
+    MAX_REQUEST_BYTES,
+    StoreNotification,
+    StoreReply,
+    decode_request,
+    frame,
+    pop_frame,
+)
+
+MAX_UNREAD_BYTES: Final = 4 * 1024 * 1024
+"""While a client has this much unread output, its requests are deferred and its notifications are dropped."""
+
+
+@asynccontextmanager
+async def serve(
+    broker: MemoryBroker, keyspace: Keyspace, *, password: str, host: str = "127.0.0.1", port: int = 0
+) -> AsyncGenerator[tuple[str, int]]:
+    """Serve a broker and a keyspace on one port, with one password. Yield the host and the port.
+
+    Raises:
+        OSError: The address is in use or not available.
+    """
+    transports: set[asyncio.Transport] = set()
+    alternatives = {HEADER[:1]: partial(_StoreServerProtocol, keyspace, password, transports)}
+    try:
+        async with serve_broker(broker, password=password, host=host, port=port, alternatives=alternatives) as address:
+            yield address
+    finally:
+        for transport in tuple(transports):
+            transport.abort()
+
+
+class _StoreServerProtocol(asyncio.Protocol):
+    """A connection from a client. Until the login, `fogactors.listener` limits its input and its lifetime."""
+
+    def __init__(
+        self, keyspace: Keyspace, password: str, transports: set[asyncio.Transport], on_login: Callable[[], None]
+    ) -> None:
+        self._keyspace = keyspace
+        self._password = password.encode()
+        self._transports = transports
+        self._on_login = on_login
+        self._transport: asyncio.Transport
+        self._buffer = bytearray()
+        self._channels: set[str] = set()
+        self._is_logged_in = False
+        self._is_paused = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(high=MAX_UNREAD_BYTES)
+        self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._transports.add(self._transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transports.discard(self._transport)
+        self._subscribe(())
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if not self._is_logged_in:
+            self._log_in()
+        while self._is_logged_in and not self._is_paused and not self._transport.is_closing():
+            if int.from_bytes(self._buffer[:4]) > MAX_REQUEST_BYTES:
+                self._transport.abort()
+            elif (body := pop_frame(self._buffer)) is not None:
+                self._handle(body)
+            else:
+                break
+
+    def _log_in(self) -> None:
+        header, rest = self._buffer[: len(HEADER)], self._buffer[len(HEADER) :]
+        if not HEADER.startswith(header):
+            self._reject("unknown store protocol; run the same version of fogactors in `fogactors up` and its clients")
+        elif (password := pop_frame(rest)) is None:
+            return
+        elif hmac.compare_digest(password, self._password):
+            self._is_logged_in, self._buffer = True, rest
+            self._on_login()
+            self._send(StoreReply(0))
+        else:
+            self._reject("`fogactors up` rejected the password")
+
+    def _reject(self, reason: str) -> None:
+        self._respond(0, StoreRejected(reason))
+        self._transport.close()
+
+    def _handle(self, body: bytearray) -> None:
+        try:
+            request = decode_request(body)
+        except DecodeError:
+            self._transport.abort()
+            return
+        if request.channels is not None:
+            self._subscribe(request.channels)
+        self._keyspace.submit(request.commands, partial(self._respond, request.id), durable=request.durable)
+
+    def _subscribe(self, channels: Iterable[str]) -> None:
+        for channel in self._channels:
+            self._keyspace.unsubscribe(channel, self._notify)
+        self._channels = set(channels)
+        for channel in self._channels:
+            self._keyspace.subscribe(channel, self._notify)
+
+    def _respond(self, request_id: int, response: list[Any] | StoreError) -> None:
+        if isinstance(response, StoreError):
+            self._send(StoreReply(request_id, error=str(response), is_rejected=isinstance(response, StoreRejected)))
+        else:
+            self._send(StoreReply(request_id, response))
+
+    def _notify(self, channel: str, payload: str) -> None:
+        if not self._is_paused:
+            self._send(StoreNotification(channel, payload))
+
+    def _send(self, message: Struct) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(frame(message))
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+        self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._transport.resume_reading()
+        self.data_received(b"")

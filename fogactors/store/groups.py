@@ -1,0 +1,78 @@
+"""Named sets, such as the paused queues and the members of the RabbitMQ cluster."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fogactors.store.leases import Lease, fence_key, lease_lost
+from fogactors.store.transport import LuaScript, Operations
+
+# The keys of the RabbitMQ cluster. Those under `rabbitmq:` are the names and types of the shell-script scheduler that
+# fogactors replaces, so that existing scripts still find them.
+CLUSTER_MASTER: Final = "rabbitmq:cluster:master"
+"""The lease of the node that bootstraps the cluster and removes dead members."""
+CLUSTER_MEMBERS: Final = "rabbitmq:cluster:members"
+"""The group of all members, by their RabbitMQ names, such as `rabbit@rabbitmq1`."""
+CLUSTER_STOPPING: Final = "fog:cluster:stopping"
+"""The lease of the node that may stop its broker."""
+CLUSTER_RECOVERING: Final = "fog:cluster:recovering"
+"""The lease of a node that is forming a new cluster. No other node joins until it has finished."""
+CLUSTER_WATCH: Final = "fog:cluster:watch"
+"""The time since which the holder of the master lease has watched the heartbeats."""
+
+PAUSED_QUEUES: Final = "fog:paused"
+"""The group of the queues from which no executor takes tasks."""
+
+_EXPIRE_MEMBERS: Final = LuaScript("""
+-- KEYS: members, lease, fence, watch. ARGV: owner, token, minimum watch time in ms. Returns the removed members, or nil
+-- if the lease is lost. The start of the watch is stored here, so that it is lost together with the heartbeats.
+if redis.call('GET', KEYS[2]) ~= ARGV[1] or redis.call('GET', KEYS[3]) ~= ARGV[2] then return false end
+local time = redis.call('TIME')
+local now = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
+local token, since = string.match(redis.call('GET', KEYS[4]) or '', '^(%d+) (%d+)$')
+if token ~= ARGV[2] then
+  since = now
+  redis.pcall('SET', KEYS[4], string.format('%s %.0f', ARGV[2], now)) -- a full store refuses it: the watch begins later
+end
+local dead = {}
+if now - tonumber(since) < tonumber(ARGV[3]) then return dead end
+for _, node in ipairs(redis.call('SMEMBERS', KEYS[1])) do
+  if redis.call('EXISTS', 'rabbitmq:node:' .. node .. ':heartbeat') == 0 then
+    dead[#dead + 1] = node
+    redis.call('SREM', KEYS[1], node)
+  end
+end
+return dead
+""")
+
+
+class GroupOperations(Operations):
+    """The `Store` methods for groups. The name of a group is its key."""
+
+    async def join(self, group: str, member: str) -> None:
+        """Add a member to a group."""
+        await self.transport.command("join a group", "SADD", group, member)
+
+    async def leave(self, group: str, member: str) -> None:
+        """Remove a member from a group."""
+        await self.transport.command("leave a group", "SREM", group, member)
+
+    async def members(self, group: str) -> frozenset[str]:
+        """Return the members of a group."""
+        return frozenset(member.decode() for member in await self.transport.command("read a group", "SMEMBERS", group))
+
+    async def expire_members(self, lease: Lease, watched_s: float) -> list[str]:
+        """Remove the members of the RabbitMQ cluster that have no heartbeat, and return their sorted names.
+
+        Nothing is removed until `watched_s` seconds after the first call with this lease, because a store outage also
+        expires the heartbeats of healthy nodes.
+
+        Raises:
+            LeaseLost: The lease is no longer held. The check and the removal are atomic.
+        """
+        keys = [CLUSTER_MEMBERS, lease.name, fence_key(lease.name), CLUSTER_WATCH]
+        args = [lease.owner, lease.token, round(watched_s * 1000)]
+        dead = await self.transport.run("expire members", _EXPIRE_MEMBERS, keys, args)
+        if dead is None:
+            raise lease_lost(lease)
+        return sorted(node.decode() for node in dead)

@@ -1,0 +1,105 @@
+"""The heartbeats of processes and RabbitMQ nodes.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:beat:<node>:<role>` | string | The JSON of a `Heartbeat` |
+| `fog:beats` | set | The keys of those heartbeats |
+| `rabbitmq:node:<node>:heartbeat` | string | The Unix time of a RabbitMQ node's last heartbeat |
+
+These operations use plain commands, because the `heartbeat` role is not permitted to run scripts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from fogactors.errors import StoreUnavailable, WireError
+from fogactors.messages import Heartbeat
+from fogactors.store.clock import Clock
+from fogactors.store.transport import Argument, Operations, Transport, transient, ttl_ms
+from fogactors.wire.codec import decode, encode
+
+_PREFIX: Final = transient("fog:beat:")
+_INDEX: Final = transient("fog:beats")
+_BROKER_PREFIX: Final = transient("rabbitmq:node:")
+
+
+class HeartbeatOperations(Operations):
+    """The `Store` methods for heartbeats."""
+
+    async def beats(self) -> list[Heartbeat]:
+        """Return the latest unexpired heartbeat of each process, sorted by node and role."""
+        command, what = self.transport.command, "read the heartbeats"
+        keys: list[bytes] = sorted(await command(what, "SMEMBERS", _INDEX))
+        bodies: list[bytes | None] = await command(what, "MGET", *keys) if keys else []
+        if expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]:
+            await command(what, "SREM", _INDEX, *expired)
+        found: list[Heartbeat] = []
+        for body in filter(None, bodies):
+            with suppress(WireError):  # Another program wrote this key.
+                found.append(decode(body, Heartbeat))
+        return sorted(found, key=lambda heartbeat: (heartbeat.node, heartbeat.role))
+
+    def beat_writer(self) -> BeatWriter:
+        """Return a writer for another thread, which must close it."""
+        return BeatWriter(self.transport)
+
+    async def check_writable(self) -> None:
+        """Check that the store accepts writes. This requires the permission to write heartbeats.
+
+        Raises:
+            StoreUnavailable: The store is unreachable, full or a replica, or Redis cannot write to its disk.
+        """
+        # The key never exists, so this changes nothing, but Redis rejects it whenever it would reject a write.
+        await self.transport.command("write to the store", "SET", _PREFIX, "", "XX")
+
+
+class BeatWriter:
+    """A blocking client for the heartbeat thread. All requests raise `StoreError` if they fail."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._connection = transport.blocking()
+        self._is_closed = False
+
+    def read_clock(self) -> None:
+        """Read the store's time and adjust `Store.clock`."""
+        asked = Clock.steady()
+        self._transport.adjust_clock(self._transact("read the store's clock", ["TIME"]), asked)
+
+    def write(self, heartbeat: Heartbeat, ttl_s: float) -> None:
+        """Write the heartbeat of a process, which expires after `ttl_s` seconds."""
+        key = _key(heartbeat)
+        self._transact("write a heartbeat", ["SET", key, encode(heartbeat), "PX", ttl_ms(ttl_s)], ["SADD", _INDEX, key])
+
+    def broker_beat(self, node: str, ttl_s: float) -> None:
+        """Write the heartbeat of a RabbitMQ node. Its value is the store's Unix time in whole seconds."""
+        if not self._transport.clock.is_shared:
+            self.read_clock()
+        now = int(self._transport.clock.now().timestamp())
+        self._transact("write a broker heartbeat", ["SET", broker_key(node), now, "PX", ttl_ms(ttl_s)])
+
+    def withdraw(self, heartbeat: Heartbeat) -> None:
+        """Delete a heartbeat, unless another process with the same node and role has replaced it."""
+        if self._transact("withdraw a heartbeat", ["GET", _key(heartbeat)]) == encode(heartbeat):
+            self._transact("withdraw a heartbeat", ["DEL", _key(heartbeat)])
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._is_closed = True
+        self._connection.close()
+
+    def _transact(self, what: str, *commands: Sequence[Argument]) -> Any:
+        if self._is_closed:
+            raise StoreUnavailable(f"{what}: this writer is closed")
+        return self._connection.transact(what, commands)[0]
+
+
+def broker_key(node: str) -> str:
+    return f"{_BROKER_PREFIX}{node}:heartbeat"
+
+
+def _key(heartbeat: Heartbeat) -> str:
+    return f"{_PREFIX}{heartbeat.node}:{heartbeat.role}"

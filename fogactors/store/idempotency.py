@@ -1,0 +1,59 @@
+"""Idempotency keys. The string `fog:once:<key>` names the task that holds a key."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from fogactors.store.transport import LuaScript, Operations, ttl_ms
+
+
+@dataclass(slots=True, frozen=True)
+class Claim:
+    """The task that holds an idempotency key.
+
+    `confirmed`: the broker has confirmed its publish. Otherwise the task may or may not have arrived, and must be
+    published again under the same id.
+    """
+
+    task_id: str
+    confirmed: bool
+
+
+_HELD: Final = """
+-- A claim is `p:` (pending) or `c:` (confirmed) and the task id. Anything else was written by another program, and is
+-- replaced.
+local function held()
+  if redis.call('TYPE', KEYS[1]).ok ~= 'string' then return nil end
+  return string.match(redis.call('GET', KEYS[1]), '^[pc]:(.+)$')
+end
+"""
+
+_CLAIM: Final = LuaScript(f"""{_HELD}
+-- KEYS: claim. ARGV: task id, ttl in ms. Returns the stored claim.
+if not held() then redis.call('SET', KEYS[1], 'p:' .. ARGV[1], 'PX', ARGV[2]) end
+return redis.call('GET', KEYS[1])
+""")
+
+_CONFIRM: Final = LuaScript(f"""{_HELD}
+-- KEYS: claim. ARGV: task id, ttl in ms. An expired claim is stored again, because the task is in the broker.
+if (held() or ARGV[1]) == ARGV[1] then redis.call('SET', KEYS[1], 'c:' .. ARGV[1], 'PX', ARGV[2]) end
+""")
+
+
+class IdempotencyOperations(Operations):
+    """The `Store` methods for idempotency keys."""
+
+    async def claim(self, key: str, task_id: str, *, ttl_s: float) -> Claim:
+        """Claim a key for `ttl_s` seconds and return the claim. If another task holds the key, return its claim."""
+        held = await self.transport.run("claim an idempotency key", _CLAIM, [claim_key(key)], [task_id, ttl_ms(ttl_s)])
+        state, _, holder = held.decode().partition(":")
+        return Claim(holder, confirmed=state == "c")
+
+    async def confirm(self, key: str, task_id: str, *, ttl_s: float) -> None:
+        """Mark the claim's task as published. Do nothing if another task now holds the key."""
+        await self.transport.run("confirm an idempotency key", _CONFIRM, [claim_key(key)], [task_id, ttl_ms(ttl_s)])
+
+
+def claim_key(key: str) -> str:
+    return f"fog:once:{key}"

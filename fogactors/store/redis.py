@@ -1,0 +1,228 @@
+"""The transport to Redis, which must not evict keys (`maxmemory-policy noeviction`)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cache
+from typing import Any, Final, cast
+
+import anyio
+import redis
+import redis.asyncio
+from redis.asyncio.client import PubSub
+from redis.asyncio.retry import Retry as AsyncRetry
+from redis.backoff import ExponentialBackoff
+from redis.exceptions import (
+    AuthenticationError,
+    ConnectionError,  # noqa: A004
+    MasterDownError,
+    NoPermissionError,
+    ReadOnlyError,
+    RedisError,
+)
+from redis.retry import Retry
+
+from fogactors.errors import StoreRejected, StoreUnavailable
+from fogactors.store.clock import clock_of
+from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notices, Transport
+
+CONNECT_TIMEOUT_S: Final = 1.0
+ANSWER_TIMEOUT_S: Final = 2.0
+CALL_TIMEOUT_S: Final = 3.0
+"""Seconds for one method in all: the wait for a connection, the login, the answer, and a retry."""
+
+RETRIES: Final = 1
+"""Retries of redis-py: a pooled connection may be dead without knowing it."""
+RETRY_AFTER: Final = (ConnectionError, ReadOnlyError, MasterDownError)
+"""Errors after which redis-py opens a new connection and retries. After a failover the old master is a replica that
+refuses writes, and the host name leads to the new one. Timeouts are not retried: a store that is unavailable would only
+look slow."""
+CONNECTIONS: Final = 16
+"""Simultaneous requests. Redis handles one at a time, so more would only wait there; and redis-py raises at 100."""
+
+POLL_S: Final = 1.0
+"""Seconds after which a waiting listener checks whether it is closed."""
+SILENCE_S: Final = 3.0
+"""Seconds without even an answer to a ping, after which a listener has lost the store."""
+
+
+class RedisTransport(Transport):
+    """A pool of Redis connections, which are opened on demand.
+
+    Args:
+        url: `redis://user:password@host:6379/0`.
+        name: The name shown by `CLIENT LIST`.
+    """
+
+    def __init__(self, url: str, name: str) -> None:
+        super().__init__(clock_of(url))
+        self._url = url
+        self._name = name
+        # redis-py types the answers of its asynchronous client as both synchronous and asynchronous.
+        self._client: Any = redis.asyncio.Redis.from_url(url, **_options(name, AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
+        self._script: Callable[[str], Any] = cache(self._client.register_script)
+        self._slots = anyio.Semaphore(CONNECTIONS)
+        self._subscriptions: set[_Notices] = set()
+
+    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
+        async with self._reach(what):
+            return await self._client.execute_command(*command)
+
+    async def run(
+        self, what: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
+    ) -> Any:
+        async with self._reach(what):
+            return await self._script(script.source)(keys=keys, args=args)
+
+    @asynccontextmanager
+    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
+        pubsub = self._client.pubsub()
+        notices = _Notices(pubsub)
+        self._subscriptions.add(notices)
+        try:
+            async with self._reach("listen"):
+                await pubsub.subscribe(channel)
+                await _wait_subscribed(pubsub)
+            yield notices
+        finally:
+            self._subscriptions.discard(notices)
+            notices.closed = True
+            with anyio.move_on_after(ANSWER_TIMEOUT_S, shield=True), _ignore_errors():
+                await pubsub.aclose()
+
+    def blocking(self) -> BlockingTransport:
+        client: Any = redis.Redis.from_url(self._url, **_options(f"{self._name}-beat", Retry))  # pyright: ignore[reportUnknownMemberType]
+
+        def transact(what: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+            with _translated(what), client.pipeline(transaction=len(commands) > 1) as pipeline:
+                for command in commands:
+                    pipeline.execute_command(*command)
+                return pipeline.execute()
+
+        return BlockingTransport(transact, client.close)
+
+    async def disconnect(self) -> None:
+        for notices in self._subscriptions:
+            notices.closed = True
+        with anyio.move_on_after(ANSWER_TIMEOUT_S), _translated("disconnect from Redis"):
+            await self._client.aclose()
+
+    async def describe(self) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        with suppress(StoreRejected):
+            async with self._reach("describe Redis"):
+                found |= await self._client.info()
+        with suppress(StoreRejected):
+            async with self._reach("read the settings of Redis"):
+                found |= await self._client.config_get("appendfsync")
+        return found
+
+    @asynccontextmanager
+    async def _reach(self, what: str) -> AsyncGenerator[None]:
+        """Wait for a free connection, apply the request timeout and translate errors."""
+        self.check_open(what)
+        with _in_time(what), _translated(what):
+            async with self._slots:
+                yield
+
+
+class _Notices:
+    """A subscription. Implements `Notices`.
+
+    redis-py subscribes again after a broken connection. It does not notice one that died silently, so we send pings.
+    """
+
+    def __init__(self, pubsub: PubSub) -> None:
+        self.closed = False
+        self._pubsub = pubsub
+        self._heard_at = anyio.current_time()
+
+    def __aiter__(self) -> _Notices:
+        return self
+
+    async def __anext__(self) -> str:
+        self._heard_at = anyio.current_time()  # the time between two calls is no silence
+        while not self.closed:
+            with _in_time("listen"), _translated("listen"):
+                message = await _next(self._pubsub)
+                if message is None:
+                    await self._ping()
+            if message is not None:
+                self._heard_at = anyio.current_time()
+                if message["type"] == "message":
+                    return cast("bytes", message["data"]).decode()
+        raise StopAsyncIteration
+
+    async def _ping(self) -> None:
+        silent_s = anyio.current_time() - self._heard_at
+        if silent_s > SILENCE_S:
+            raise StoreUnavailable(f"listen: nothing came from Redis for {silent_s:.1f} s")
+        await self._pubsub.ping()  # pyright: ignore[reportUnknownMemberType]
+
+
+async def _next(pubsub: PubSub) -> dict[str, Any] | None:
+    return await pubsub.get_message(timeout=POLL_S)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+
+
+async def _wait_subscribed(pubsub: PubSub) -> None:
+    with anyio.fail_after(ANSWER_TIMEOUT_S):
+        while True:
+            message = await _next(pubsub)
+            if message is not None and message["type"] == "subscribe":
+                return
+
+
+def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
+    return {
+        "client_name": name,
+        "driver_info": None,  # The ACL cannot allow CLIENT SETINFO, because Redis 7.0 rejects unknown commands there.
+        "socket_connect_timeout": CONNECT_TIMEOUT_S,
+        "socket_timeout": ANSWER_TIMEOUT_S,
+        "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),
+    }
+
+
+@contextmanager
+def _translated(what: str) -> Generator[None]:
+    """Raise the errors of redis-py as `StoreRejected` or `StoreUnavailable`, with `what` was attempted."""
+    try:
+        yield
+    except (AuthenticationError, NoPermissionError) as error:
+        raise StoreRejected(f"{what}: Redis refuses: {error}") from error
+    except (RedisError, OSError) as error:
+        if "CERTIFICATE_VERIFY_FAILED" in str(error):
+            raise StoreRejected(f"{what}: Redis shows a certificate that is not trusted: {error}") from error
+        if "NOPERM" in str(error) or "ACL failure" in str(error):  # from a script it is a plain ResponseError
+            raise StoreRejected(f"{what}: Redis refuses: {error}") from error
+        raise StoreUnavailable(f"{what}: {type(error).__name__}: {error}") from error
+    except RuntimeError as error:
+        if not _is_closed_transport(error):
+            raise
+        raise StoreUnavailable(f"{what}: the connection to Redis was closed") from error
+
+
+@contextmanager
+def _in_time(what: str) -> Generator[None]:
+    try:
+        with anyio.fail_after(CALL_TIMEOUT_S):
+            yield
+    except TimeoutError:
+        raise StoreUnavailable(f"{what}: Redis did not answer within {CALL_TIMEOUT_S:g} s") from None
+
+
+@contextmanager
+def _ignore_errors() -> Generator[None]:
+    """Ignore connection errors while closing."""
+    try:
+        yield
+    except (RedisError, OSError):
+        return
+    except RuntimeError as error:
+        if not _is_closed_transport(error):
+            raise
+
+
+def _is_closed_transport(error: RuntimeError) -> bool:
+    """Return whether uvloop refused a write on a closed connection. redis-py does not translate this error."""
+    return "the handler is closed" in str(error)

@@ -1,0 +1,194 @@
+"""Task results and cancellations.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:result:<task id>` | string | The JSON of a `TaskResult` |
+| `fog:cancelled` | sorted set | `<generation>:<task id>` by expiry time |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal
+
+from fogactors.errors import MessageTooLarge
+from fogactors.messages import TaskResult
+from fogactors.store.flows import ON_RECORDED
+from fogactors.store.transport import LuaScript, Operations, ttl_ms
+from fogactors.wire.codec import decode, encode
+
+RESULT_TTL_S: Final = 900.0
+"""The default lifetime of a result in seconds. Within this time, a task is recorded only once."""
+CANCEL_KEEP_S: Final = 7 * 24 * 3600.0
+"""The default lifetime of a cancellation in seconds. It is long because a task can be delayed for days."""
+CANCELLED: Final = "fog:cancelled"
+CANCELLED_BATCH: Final = 2000
+"""The number of cancellations to read per request, so that no request blocks the store for long."""
+
+Recorded = Literal["recorded", "duplicate"]
+
+_RECORD: Final = LuaScript(f"""{ON_RECORDED}
+-- KEYS: result, attempt. ARGV: body, generation, ttl in ms, channel, id. Returns 1 (recorded) or 0 (there is another).
+-- The attempt expires with the result. If it were kept for longer, the same task, submitted again, would look like a
+-- second copy.
+local known = redis.call('GET', KEYS[1])
+if known then
+  local readable, old = pcall(cjson.decode, known)
+  if known == ARGV[1] or (readable and (old['generation'] or 0) >= tonumber(ARGV[2])) then
+    local rest = redis.call('PTTL', KEYS[1])
+    if rest > 0 then redis.call('PEXPIRE', KEYS[2], rest) end
+    return known == ARGV[1] and 1 or 0
+  end
+end
+redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[3])
+flow_on_recorded(KEYS[1], ARGV[1])
+redis.call('PEXPIRE', KEYS[2], ARGV[3])
+redis.call('PUBLISH', ARGV[4], ARGV[5])
+return 1
+""")
+
+_RECORD_NEW: Final = LuaScript(f"""{ON_RECORDED}
+-- KEYS: results. ARGV: ttl in ms, a body for each result, and then pairs of a channel and the ids to publish there.
+-- Writes each result where there is none. Returns the positions of the others, which need RECORD.
+local others = {{}}
+for i, key in ipairs(KEYS) do
+  local set = redis.pcall('SET', key, ARGV[i + 1], 'NX', 'PX', ARGV[1])
+  if set and set.ok then flow_on_recorded(key, ARGV[i + 1]) else others[#others + 1] = i end
+end
+if #others < #KEYS then
+  for i = #KEYS + 2, #ARGV, 2 do redis.call('PUBLISH', ARGV[i], ARGV[i + 1]) end
+end
+return others
+""")
+
+_CANCEL: Final = LuaScript(f"""{ON_RECORDED}
+-- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms.
+-- Returns the stored result; the attempt expires with it, as in RECORD. Expiry times of cancellations are by this
+-- server's clock: a client whose clock is wrong by days would delete those of the others.
+local standing = redis.call('GET', KEYS[1])
+local keep = standing == ARGV[1]
+if standing and not keep then
+  local readable, old = pcall(cjson.decode, standing)
+  if readable and type(old) == 'table' then
+    local generation = tonumber(old['generation']) or 0
+    if generation > tonumber(ARGV[2]) then return standing end
+    if generation == tonumber(ARGV[2]) then
+      if old['state'] ~= 'cancelled' then return standing end
+      keep = true
+    end
+  end
+end
+if not keep then
+  standing = ARGV[1]
+  redis.call('SET', KEYS[1], standing, 'PX', ARGV[3])
+  flow_on_recorded(KEYS[1], standing)
+  redis.call('PEXPIRE', KEYS[3], ARGV[3])
+  redis.call('PUBLISH', ARGV[4], ARGV[5])
+end
+local kind, time = redis.call('TYPE', KEYS[2]).ok, redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', KEYS[2]) end
+redis.call('ZADD', KEYS[2], now + ARGV[6], ARGV[2] .. ':' .. ARGV[5])
+-- Delete expired ones: more than are added, but never so many that other clients have to wait.
+local gone = redis.call('ZRANGE', KEYS[2], '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
+if #gone > 0 then redis.call('ZREM', KEYS[2], unpack(gone)) end
+return standing
+""")
+
+_CANCELLED: Final = LuaScript("""
+-- KEYS: cancelled. ARGV: cursor, approximate number. Returns the next cursor ('0' at the end) and members that have not
+-- expired. ZSCAN misses no member; reading by rank would skip one for each that is deleted meanwhile.
+if redis.call('TYPE', KEYS[1]).ok ~= 'zset' then return {'0', {}} end
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local found, live = redis.call('ZSCAN', KEYS[1], ARGV[1], 'COUNT', ARGV[2]), {}
+for i = 1, #found[2], 2 do
+  if tonumber(found[2][i + 1]) > now then live[#live + 1] = found[2][i] end
+end
+return {found[1], live}
+""")
+
+
+class ResultOperations(Operations):
+    """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
+
+    async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
+        """Store a result and notify its `done_channel`, unless there is one of the same or a newer generation.
+
+        Returns:
+            `duplicate` if a different result is stored. An identical result is `recorded` again, so that a client can
+            repeat the call after a lost reply.
+        """
+        task_id = result.task_id
+        keys = [result_key(task_id), attempt_key(result.generation, task_id)]
+        args = [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id]
+        return "recorded" if await self.transport.run("record a result", _RECORD, keys, args) else "duplicate"
+
+    async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
+        """Store several results in one request, for tasks whose attempts were not registered with `begin`.
+
+        Each channel receives one notification with its task IDs, separated by spaces.
+
+        Returns:
+            The indexes of the results that were not stored. Pass each of those results to `record`.
+        """
+        finished: dict[str, list[str]] = {}
+        for each in results:
+            finished.setdefault(done_channel(each.task_id), []).append(each.task_id)
+        notifications = [text for channel, ids in finished.items() for text in (channel, " ".join(ids))]
+        keys = [result_key(each.task_id) for each in results]
+        args = [ttl_ms(ttl_s), *map(encode, results), *notifications]
+        try:
+            return [at - 1 for at in await self.transport.run("record results", _RECORD_NEW, keys, args)]
+        except MessageTooLarge:
+            return list(range(len(results)))
+
+    async def result(self, task_id: str) -> TaskResult | None:
+        """Return a task's result, or `None` if there is none."""
+        body = await self.transport.command("read a result", "GET", result_key(task_id))
+        return None if body is None else decode(body, TaskResult)
+
+    async def cancel(
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
+    ) -> TaskResult:
+        """Record a result with the state `cancelled`, and keep the cancellation for `keep_s` seconds.
+
+        Returns:
+            The stored result. If the task had already finished, this is its earlier result, and no cancellation is
+            kept.
+        """
+        task_id = result.task_id
+        standing = await self.transport.run(
+            "cancel a task",
+            _CANCEL,
+            [result_key(task_id), CANCELLED, attempt_key(result.generation, task_id)],
+            [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id, ttl_ms(keep_s)],
+        )
+        return decode(standing, TaskResult)
+
+    async def cancelled(self) -> dict[str, int]:
+        """Return the newest cancelled generation of each cancelled task, by task ID."""
+        found: dict[str, int] = {}
+        cursor = "0"
+        while True:
+            args = [cursor, CANCELLED_BATCH]
+            cursor, members = await self.transport.run("read the cancellations", _CANCELLED, [CANCELLED], args)
+            for member in members:
+                generation, _, task_id = member.decode(errors="replace").partition(":")
+                if generation.isdecimal() and task_id:
+                    found[task_id] = max(int(generation), found.get(task_id, 0))
+            if int(cursor) == 0:
+                return found
+
+
+def done_channel(task_id: str) -> str:
+    """Return the channel on which the task's submitter listens: the part of the ID before its last dash."""
+    return f"fog:done:{task_id.rpartition('-')[0] or task_id}"
+
+
+def result_key(task_id: str) -> str:
+    return f"fog:result:{task_id}"
+
+
+def attempt_key(generation: int, task_id: str) -> str:
+    return f"fog:attempt:{generation}:{task_id}"

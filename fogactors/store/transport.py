@@ -1,0 +1,133 @@
+"""The interface between store operations and the server that runs them: Redis or the embedded keyspace."""
+
+from __future__ import annotations
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+from fogactors.errors import StoreUnavailable
+from fogactors.store.clock import Clock
+
+Argument = bytes | str | int | float
+
+Notices = AsyncIterator[str]
+"""The payloads of a subscription. Notifications are lost while the connection is down. If the iterator raises
+`StoreUnavailable`, subscribe again."""
+
+SCRIPTS: Final[dict[str, LuaScript]] = {}
+"""All scripts by SHA-1 digest. The embedded store runs no others."""
+_transient_prefixes: Final[list[bytes]] = []
+
+
+class LuaScript:
+    """An atomic store operation. Create it at module level, which registers it with the embedded store.
+
+    A script must be safe to run twice, because redis-py repeats a command whose reply was lost.
+
+    Args:
+        source: Lua 5.1 code.
+        wall_clock: Makes `TIME` follow the system clock in the embedded store, for timestamps. By default it advances
+            steadily there, so that setting the system clock does not expire leases.
+    """
+
+    def __init__(self, source: str, *, wall_clock: bool = False) -> None:
+        self.source = source
+        self.wall_clock = wall_clock
+        self.sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()
+        SCRIPTS[self.sha] = self
+
+
+def transient(prefix: str) -> str:
+    """Exclude the keys with a prefix from the journal of the embedded store, and return the prefix."""
+    _transient_prefixes.append(prefix.encode())
+    return prefix
+
+
+def is_transient(key: bytes) -> bool:
+    """Return whether a key has a prefix that was passed to `transient`."""
+    return key.startswith(tuple(_transient_prefixes))
+
+
+def ttl_ms(seconds: float) -> int:
+    """Convert a time to live to milliseconds. The result is at least 1, because `SET` rejects 0."""
+    return max(1, int(seconds * 1000))
+
+
+@dataclass(frozen=True, slots=True)
+class BlockingTransport:
+    """A connection for a thread without an event loop. It may only write transient keys.
+
+    Attributes:
+        transact: Takes a description for errors and a list of commands, runs them atomically and returns their replies.
+        close: Closes the connection.
+    """
+
+    transact: Callable[[str, Sequence[Sequence[Argument]]], list[Any]]
+    close: Callable[[], None]
+
+
+class Transport(ABC):
+    """A connection to a store. Requests raise `StoreUnavailable`, or `StoreRejected` if a retry cannot succeed."""
+
+    is_local: ClassVar[bool] = False
+    """Whether the store is in this process, and therefore shares its clock."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.clock = clock
+        self.is_closed = False
+
+    @abstractmethod
+    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
+        """Run a Redis command and return its reply.
+
+        redis-py converts replies that contain scores, hashes or a status. Read those in a script, whose replies are the
+        same on every transport.
+
+        Args:
+            what: The operation, for error messages, such as `read a result`.
+            command: The name and the arguments.
+            durable: Whether the embedded store waits for its journal before it replies.
+        """
+
+    async def run(
+        self, what: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
+    ) -> Any:
+        """Run a script and return its reply. See `command` for `what` and `durable`."""
+        return await self.command(what, "EVALSHA", script.sha, len(keys), *keys, *args, durable=durable)
+
+    @abstractmethod
+    def listen(self, channel: str) -> AbstractAsyncContextManager[Notices]:
+        """Subscribe to a channel. The subscription is active once the context is entered."""
+
+    @abstractmethod
+    def blocking(self) -> BlockingTransport:
+        """Return a separate connection for another thread, which must close it."""
+
+    @abstractmethod
+    async def disconnect(self) -> None:
+        """Close the connections and stop the subscriptions."""
+
+    async def describe(self) -> dict[str, Any]:
+        """Return the fields of the Redis `INFO` command and the `appendfsync` setting, as far as they are available."""
+        return {}
+
+    def check_open(self, what: str) -> None:
+        """Raise `StoreUnavailable` if the client is closed, so that a late request does not reconnect it."""
+        if self.is_closed:
+            raise StoreUnavailable(f"{what}: this client is closed")
+
+    def adjust_clock(self, reply: Sequence[bytes | int], asked: float) -> None:
+        """Adjust the clock, given the reply to `TIME` and the value of `Clock.steady` before the request."""
+        if not self.is_local:
+            self.clock.measured(int(reply[0]) + int(reply[1]) / 1e6, asked)
+
+
+class Operations:
+    """The base class for the store operations of one feature."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport

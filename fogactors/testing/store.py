@@ -1,0 +1,116 @@
+"""The store of the test kit."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Literal
+
+from fogactors.messages import TaskResult
+from fogactors.store import Keyspace, limits
+from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.idempotency import claim_key
+from fogactors.store.leases import fence_key
+from fogactors.store.results import attempt_key, result_key
+from fogactors.store.transport import Argument
+from fogactors.wire.codec import decode
+
+
+class KitKeyspace(Keyspace):
+    """A keyspace with inspection methods, in which skipped time counts for rate limits and idempotency keys.
+
+    Everything else expires in real time, because leases and heartbeats are renewed in real time.
+
+    Args:
+        clock: Returns monotonic seconds.
+        skipped_s: Returns the total number of seconds that the test has skipped.
+        skip: Receives the seconds that a task must wait for its rate limit, and returns whether it skipped them.
+    """
+
+    __slots__ = ("_aged_s", "_skip", "_skipped_s")
+
+    def __init__(
+        self,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        skipped_s: Callable[[], float] = lambda: 0.0,
+        skip: Callable[[float], bool] = lambda _: False,
+    ) -> None:
+        super().__init__(clock)
+        self._skipped_s = skipped_s
+        self._skip = skip
+        self._aged_s: dict[str, float] = {}
+
+    @property
+    def away(self) -> bool:
+        """The former name of `unavailable`."""
+        return self.unavailable
+
+    @away.setter
+    def away(self, value: bool) -> None:
+        self.unavailable = value
+
+    def keys(self, pattern: str) -> list[str]:
+        """Return the keys that match a glob pattern."""
+        return [key.decode() for key in self.execute("KEYS", pattern)]
+
+    def delete(self, pattern: str) -> None:
+        """Delete the keys that match a glob pattern, as if Redis had lost them."""
+        self.execute("DEL", *self.keys(pattern))
+
+    def result(self, task_id: str) -> TaskResult | None:
+        """Return a task's result, or `None` if there is none."""
+        body = self.execute("GET", result_key(task_id))
+        return None if body is None else decode(body, TaskResult)
+
+    def expire_now(self, what: Literal["results", "claims", "leases"], key: str | None = None) -> None:
+        """Expire results, idempotency claims or leases immediately.
+
+        Args:
+            what: The kind of entry. A task's attempts expire with its result.
+            key: A task ID, an idempotency key or the name of a lease. By default, all entries of that kind expire.
+
+        Raises:
+            KeyError: `what` is not one of these kinds.
+        """
+        prefix = {"results": result_key, "claims": claim_key, "leases": fence_key}[what]("")
+        for name in [key] if key else [each.removeprefix(prefix) for each in self.keys(f"{prefix}*")]:
+            if what == "results" and (result := self.result(name)):
+                self.execute("DEL", attempt_key(result.generation, name))
+            self.execute("DEL", name if what == "leases" else prefix + name)
+
+    def mark_crashed(self, worker: str) -> None:
+        """Rename a worker's unfinished starts, so that it cannot release them and they count as crashes."""
+        for key in self.keys("fog:attempt:starts:*"):
+            for start in self.execute("SMEMBERS", key):
+                if start.startswith(f"{worker}:".encode()):
+                    self.execute("SADD", key, b"crashed " + start)
+                    self.execute("SREM", key, start)
+
+    def execute(self, *command: Argument) -> Any:
+        match to_bytes(command[:4]):
+            case [b"EVALSHA", sha, key_count, key] if int(key_count):
+                self._age(key.decode())
+                reply = super().execute(*command)
+                if reply and sha.decode() == limits.ACQUIRE.sha:
+                    position, again_s, rate_s = map(float, reply[:3])
+                    if position == 0 and again_s == rate_s and self._skip(rate_s):
+                        return self.execute(*command)
+                return reply
+            case _:
+                return super().execute(*command)
+
+    def _age(self, key: str) -> None:
+        """Move the times of a limit or an idempotency key back by the time that was skipped since its last use."""
+        if not key.startswith((limits.STATE, claim_key(""))):
+            return
+        seconds = self._skipped_s() - self._aged_s.get(key, 0.0)
+        self._aged_s[key] = self._skipped_s()
+        if not seconds or not self.execute("EXISTS", key):
+            return
+        if key.startswith(limits.STATE):
+            fields = self.database.collection("hash", key.encode()).fields
+            for name in (b"next_start", b"moved", b"hurry_until"):
+                fields[name] = repr(float(fields[name]) - seconds).encode()
+        else:
+            self.execute("PEXPIRE", key, self.execute("PTTL", key) - round(seconds * 1000))

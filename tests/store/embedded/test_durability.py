@@ -1,0 +1,113 @@
+"""The embedded keyspace with a journal: restarts, a slow disk and a full disk."""
+
+import sqlite3
+import time
+from contextlib import asynccontextmanager, closing
+from datetime import UTC, datetime
+
+import anyio
+import pytest
+
+from fogactors.errors import StoreUnavailable
+from fogactors.journal import NAME, Journal
+from fogactors.messages import Heartbeat, TaskResult
+from fogactors.store import Keyspace, done_channel, local_store
+from fogactors.store.limits import Permit
+from fogactors.testing.clock import FakeClock
+
+pytestmark = pytest.mark.asyncio
+
+AT = datetime(2026, 3, 1, tzinfo=UTC)
+RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
+HEARTBEAT = Heartbeat(node="n", role="r", at=AT)
+
+
+@asynccontextmanager
+async def opened(path, clock=time.monotonic):
+    async with Journal.open(path, sync="normal") as journal:
+        keyspace = Keyspace(clock)
+        keyspace.keep(journal)
+        yield keyspace, local_store(keyspace)
+
+
+def saved_rows(path) -> int:
+    with closing(sqlite3.connect(path / NAME)) as file:
+        return file.execute("SELECT (SELECT count(*) FROM entries) + (SELECT count(*) FROM history)").fetchone()[0]
+
+
+@pytest.mark.parametrize(
+    ("write", "read"),
+    [
+        ("SET", "GET"),
+        ("HSET field", "HGETALL"),
+        ("SADD", "SMEMBERS"),
+        ("ZADD 0.1 a inf", "ZRANGE 0 -1 WITHSCORES"),
+        ("RPUSH c b", "LRANGE 0 -1"),
+        ("XADD 1-1 field", "XRANGE - +"),
+    ],
+)
+async def test_key_survives_a_restart_until_it_expires(tmp_path, write, read):
+    key, clock = b"a:\x00\xff", FakeClock()
+    write, read = ([name, key, *args] for name, *args in (write.split(), read.split()))
+    async with opened(tmp_path) as (keyspace, _):
+        keyspace.execute(*write, b"\x00\xfe")
+        keyspace.execute("PEXPIRE", key, 600_000)
+        value = keyspace.execute(*read)
+    async with opened(tmp_path, clock) as (keyspace, store):
+        assert keyspace.execute(*read) == value
+        clock.advance(601)
+        await store.read_clock()
+        assert not keyspace.database.values
+    assert saved_rows(tmp_path) == 0
+
+
+async def test_write_is_not_observable_before_it_is_saved(tmp_path):
+    observed = []
+
+    async def observe(operation, *args):
+        observed.append(await operation(*args))
+
+    async with (
+        opened(tmp_path) as (_, store),
+        store.listen(done_channel("me-1")) as notifications,
+        anyio.create_task_group() as tasks,
+    ):
+        with closing(sqlite3.connect(tmp_path / NAME)) as blocker:
+            blocker.execute("BEGIN IMMEDIATE")
+            tasks.start_soon(observe, store.record, RESULT)
+            tasks.start_soon(observe, store.result, "me-1")
+            tasks.start_soon(observe, anext, notifications)
+            await anyio.wait_all_tasks_blocked()
+            assert observed == []
+    assert all(each in observed for each in ("recorded", RESULT, "me-1"))
+
+
+async def test_full_disk_fails_only_durable_writes(tmp_path):
+    permit = Permit("k", "c", "1", "1", 1, 0, 60)
+    async with opened(tmp_path) as (keyspace, store):
+        await store.record(RESULT)
+        await store.limits.acquire(permit)
+        file = keyspace.database.journal._connection
+        file.execute("PRAGMA max_page_count = 1").fetchall()
+        with pytest.raises(StoreUnavailable):
+            await store.steps.put("task", "large", "1" * 100_000, 60)
+        with pytest.raises(StoreUnavailable):
+            await store.history.append(b"chunk")
+        assert (await store.history.read(0)).chunks == []
+        assert await store.result("me-1") == RESULT
+        assert await store.limits.renew(permit)
+        file.execute("PRAGMA max_page_count = 100000").fetchall()
+
+
+async def test_heartbeats_are_not_written_to_disk(tmp_path):
+    async with opened(tmp_path) as (_, store):
+        await anyio.to_thread.run_sync(store.beat_writer().write, HEARTBEAT, 60)
+        assert await store.beats() == [HEARTBEAT]
+    assert saved_rows(tmp_path) == 0
+
+
+async def test_saved_history_is_not_kept_in_memory(tmp_path):
+    async with opened(tmp_path) as (keyspace, store):
+        await store.history.append(b"chunk")
+        assert not keyspace.database._unsaved_chunks
+        assert [chunk for _, chunk in (await store.history.read(0)).chunks] == [b"chunk"]
