@@ -221,12 +221,21 @@ class ControlActor(ConsumerActor):
         self._handlers = _COMMON | handlers
         self._on_listening = on_listening
 
-    async def run(self) -> None:
+    async def on_start(self) -> None:
+        """Subscribe, so that a started role misses no command. After an error, `run` retries under supervision."""
+        with suppress(BusError):
+            await self._subscribe()
+
+    async def _subscribe(self) -> None:
         # A new name each time: after a lost connection the broker may keep the old queue for a while.
         name = control_queue(self.bus.user, self._node, self._role, secrets.token_hex(4))
         exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
         queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
         await self.consume(queue, self.put, COMMAND_PREFETCH)  # A command that overflows the mailbox gets no reply.
+
+    async def run(self) -> None:
+        if not self.consumers:
+            await self._subscribe()
         if self._on_listening is not None:
             with suppress(ActorError):  # the other actor is down, and loads everything when it starts
                 await self._on_listening(self)

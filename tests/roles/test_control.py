@@ -18,6 +18,7 @@ from fogactors.errors import TaskCancelled
 from fogactors.messages import Command, Control, ControlReply
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import EventRecorder, eventually, fog
@@ -57,10 +58,6 @@ async def operator(**config):
             await eventually(lambda: len(replies) >= answers, f"{answers} answers to {command}")
             return sorted(replies, key=lambda reply: reply.role)
 
-        names = ("dlq-reaper", *(f"tier-executor-{tier}" for tier in config.get("serve", ("light",))))
-        for name in names:  # an order reaches who listens already
-            await system.recorder.wait_for(ActorStarted, path=f"fogactors/{name}/control")
-        await eventually(lambda: sum(n.startswith("ctl.") for n in system.broker.depths()) == len(names), "all listen")
         yield system, give, replies
 
 
@@ -256,3 +253,18 @@ async def test_a_command_reply_cannot_be_sent_to_the_result_feed():
         await system.bus.publish(CONTROL, "", Message(encode(order)), mandatory=False)
         await give("ping", 2)
         assert system.ready("results.success") == 0
+
+
+async def test_role_receives_commands_as_soon_as_it_has_started():
+    def slow_to_declare(name, bus):
+        open_exclusive = bus.open_exclusive
+
+        async def delayed(*args):
+            await anyio.sleep(0.05)
+            return await open_exclusive(*args)
+
+        bus.open_exclusive = delayed
+        return bus
+
+    async with fog(roles=("tier-executor",), wrap_bus=slow_to_declare) as system:
+        assert await CommandClient(system.bus).ask("ping", enough=bool, wait_s=5)
