@@ -58,6 +58,8 @@ class Timings:
 
     supervisor_timeout_s: float = 30.0
     """Timeout of a request to a session's supervisor, which may be reconnecting."""
+    loop_call_s: float = 5.0
+    """How long a service's event loop may take to start a call from another thread."""
     event_drain_s: float = 10.0
     """How long running event handlers may continue after their subscription stops."""
 

@@ -12,7 +12,6 @@ from fogactors.bridge import LoopCall
 from fogactors.calls import from_json
 from fogactors.errors import FogError
 from fogactors.messaging.event import Event
-from fogactors.service.connection import BLOCKED_S
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
 
@@ -57,7 +56,9 @@ class BlockingService(Facade["Service"]):
         if loop is None or self.is_connected:
             return super().ask(function)
         check_thread()
-        return LoopCall(loop, function, self._service).result(start_timeout=BLOCKED_S)
+        return LoopCall(loop, function, self._service).result(
+            start_timeout=self._service.connection.timings.loop_call_s
+        )
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
         handle = call.args[0].restore_handle(from_json(stored, str), self._service)

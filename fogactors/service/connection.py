@@ -15,15 +15,13 @@ from anyio.lowlevel import RunVar
 from fogactors.bridge import LoopCall
 from fogactors.errors import ConfigError
 from fogactors.tasks.tracing import correlation_id, traced
+from fogactors.timings import DEFAULT_TIMINGS
 
 if TYPE_CHECKING:
     from fogactors.config.settings import Settings
     from fogactors.service.link import Link
 
 T = TypeVar("T")
-
-BLOCKED_S: Final = 5.0
-"""Seconds within which an event loop must start a call from another thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +89,7 @@ class ServiceConnection:
         self._open_link = open_link
         self._states: RunVar[_LoopState] = RunVar(f"fogactors service {name}")
         self._loop: asyncio.AbstractEventLoop | None = None
+        self.timings = DEFAULT_TIMINGS
 
     @property
     def is_open(self) -> bool:
@@ -155,7 +154,7 @@ class ServiceConnection:
                 link no longer accepts work.
         """
         if (loop := self.pinned_loop) is not None and loop is not asyncio.get_running_loop():
-            return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=BLOCKED_S)
+            return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.timings.loop_call_s)
         state = self._state
         if state.link is None and (host := current_host.get()) is not None:
             await self.acquire()

@@ -1,9 +1,8 @@
-"""Queues of tasks: on the embedded broker and on RabbitMQ alike. What goes wrong is in `test_taskqueue_trouble.py`."""
+"""Features specific to `TaskQueue`. tests/behavior covers what it shares with the other task APIs."""
 
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -16,23 +15,20 @@ import anyio.from_thread
 import pytest
 from msgspec import Struct
 
-from fogactors import PermanentError, RetryableError, RetryPolicy, Skip
+from fogactors import RetryPolicy
 from fogactors.bus import Message
 from fogactors.core import Events
 from fogactors.errors import (
     ConfigError,
     MessageTooLarge,
-    ResultTimeout,
     SpecError,
-    TaskCancelled,
-    TaskExpired,
     TaskFailed,
     TopologyMismatch,
     WireError,
 )
 from fogactors.messaging import EventBus, Handle, QueueTask, TaskQueue, correlated, correlation_id
 from fogactors.tasks.commands import CommandClient
-from fogactors.tasks.events import TaskDeadLettered, TaskRetried
+from fogactors.tasks.events import TaskRetried
 from fogactors.testing import EventRecorder
 from fogactors.wire import Exchange, Topology
 from fogactors.wire.topology import TASK_QUEUES
@@ -87,23 +83,6 @@ async def test_a_task_is_done_by_a_worker_and_its_result_comes_back(open_backend
         assert task.correlation_id == handle
         outcome = await handle.outcome(timeout=1)
         assert (outcome.state, outcome.attempts, outcome.worker) == ("succeeded", 1, f"{worker.source}/{queue.name}")
-
-
-async def test_a_handle_is_the_id_as_text_and_can_be_rebuilt_from_it(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        queue.register_handler("echo", _echo)
-        await queue.start()
-        handle = await queue.submit("echo", 7)
-        told = f"{handle}"
-        assert isinstance(handle, str)
-        assert handle == told == handle.id
-        assert type(handle.id) is str
-        async with queue_at(backend, queue.name) as elsewhere:
-            assert await elsewhere.handle(told).result(timeout=DEADLINE_S, returns=int) == 7
-            with raises(WireError, "str"):
-                await elsewhere.handle(told).result(timeout=1, returns=str)
-        # Text goes into whatever an application sends.
-        assert await (await queue.submit("echo", {"task": handle})).result(timeout=DEADLINE_S) == {"task": told}
 
 
 async def _echo(task: QueueTask[Any]) -> Any:
@@ -179,25 +158,6 @@ async def test_data_and_results_are_typed_by_annotation(open_backend: OpenBacken
         wrong = await queue.submit("paper", {"query": 7})
         with raises(TaskFailed, "Expected `str`, got `int`"):
             await wrong.result(timeout=DEADLINE_S)
-
-
-async def test_a_plain_handler_runs_in_a_thread_and_blocks_no_other(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        go, threads = threading.Event(), list[int]()
-
-        @queue.handler("slow")
-        def slow(task: QueueTask[int]) -> int:
-            threads.append(threading.get_ident())
-            assert go.wait(DEADLINE_S)
-            return task.data
-
-        queue.register_handler("quick", _echo)
-        await queue.start(concurrency=2)
-        blocked = await queue.submit("slow", 1)
-        assert await (await queue.submit("quick", 2)).result(timeout=DEADLINE_S) == 2
-        go.set()
-        assert await blocked.result(timeout=DEADLINE_S) == 1
-        assert threads[0] != threading.get_ident()
 
 
 async def test_any_callable_can_handle_tasks():
@@ -378,30 +338,7 @@ async def _is(size: Any, wanted: int) -> bool:
 # -- failing
 
 
-async def test_a_failing_task_is_retried_with_growing_delays_then_a_dead_letter(open_backend: OpenBackend):
-    events = Events()
-    recorder = EventRecorder(events)
-    async with open_backend() as backend, queue_at(backend, word(), events=events) as queue:
-        seen = Got()
-
-        @queue.handler("fails")
-        async def fails(task: QueueTask[Any]) -> None:
-            seen.add((task.retry_count, task.max_retries))
-            raise ValueError("no luck")
-
-        await queue.start()
-        handle = await queue.submit("fails", max_retries=1)
-        with pytest.raises(TaskFailed, match="ValueError: no luck"):
-            await handle.result(timeout=DEADLINE_S)
-        assert seen.all == [(0, 1), (1, 1)]
-        (retried,) = recorder.of(TaskRetried)
-        assert retried.delay_s == 1
-        (dead,) = recorder.of(TaskDeadLettered)
-        assert (dead.reason, dead.task_id, dead.origin) == ("failed", handle, work_queue(queue.name))
-        assert (await handle.outcome(1)).attempts == 2
-
-
-async def test_retries_wait_longer_each_time_as_the_handler_or_its_policy_says():
+async def test_handler_policy_sets_growing_retry_delays():
     events = Events()
     recorder = EventRecorder(events)
     async with TaskQueue(f"memory://{word()}", "t", events=events) as queue:
@@ -410,67 +347,10 @@ async def test_retries_wait_longer_each_time_as_the_handler_or_its_policy_says()
         async def policy(task: QueueTask[Any]) -> None:
             raise OSError
 
-        @queue.handler("asks")
-        async def asks(task: QueueTask[Any]) -> None:
-            if task.retry_count < 2:
-                raise RetryableError("not now", delay=0.5 + task.retry_count)
-
         await queue.start()
         await queue.submit("policy", max_retries=2)
-        handle = await queue.submit("asks")
-        assert await handle.result(timeout=DEADLINE_S) is None
-        await recorder.wait_for(TaskDeadLettered, timeout=DEADLINE_S)
-        waits = {
-            name: [each.delay_s for each in recorder.of(TaskRetried) if each.name == name]
-            for name in ("policy", "asks")
-        }
-        assert waits == {"policy": [1, 2], "asks": [0.5, 1.5]}
-
-
-async def test_a_permanent_error_is_a_dead_letter_at_once_and_a_retryable_one_is_retried(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        runs = Got()
-
-        @queue.handler("never")
-        async def never(task: QueueTask[Any]) -> None:
-            runs.add("never")
-            raise PermanentError("no such printer")
-
-        @queue.handler("later", retry=RetryPolicy(retry_on=()))
-        def later(task: QueueTask[Any]) -> None:
-            runs.add_from_thread("later")
-            raise RetryableError("busy")
-
-        @queue.handler("nothing")
-        async def nothing(task: QueueTask[Any]) -> None:
-            raise Skip
-
-        await queue.start()
-        with pytest.raises(TaskFailed, match="PermanentError: no such printer"):
-            await (await queue.submit("never", max_retries=5)).result(timeout=DEADLINE_S)
-        with pytest.raises(TaskFailed, match="RetryableError: busy"):
-            await (await queue.submit("later", max_retries=1)).result(timeout=DEADLINE_S)
-        assert await (await queue.submit("nothing")).result(timeout=DEADLINE_S) is None
-        assert runs.all == ["never", "later", "later"]
-
-
-async def test_a_task_over_its_time_limit_has_failed(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        hangs = anyio.Event()
-
-        @queue.handler("hangs", time_limit=0.1)
-        async def hang(task: QueueTask[Any]) -> None:
-            try:
-                await anyio.sleep_forever()
-            finally:
-                hangs.set()
-
-        await queue.start()
-        for options in ({}, {"time_limit": 0.05}):
-            handle = await queue.submit("hangs", max_retries=0, **options)
-            with raises(TaskFailed, options.get("time_limit", 0.1), type="TimeLimitExceeded"):
-                await handle.result(timeout=DEADLINE_S)
-        assert hangs.is_set()
+        await recorder.wait_for(TaskRetried, count=2, timeout=DEADLINE_S)
+        assert [each.delay_s for each in recorder.of(TaskRetried)] == [1, 2]
 
 
 async def test_a_task_without_a_handler_is_a_dead_letter_that_says_so(open_backend: OpenBackend):
@@ -502,153 +382,20 @@ async def _is_put_aside(handle: Handle[Any]) -> bool:
     return "does not know this task" in (await handle.status()).note
 
 
-# -- later, once, not at all
+# -- idempotency
 
 
-async def test_a_delayed_task_starts_in_time_and_blocks_no_other(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        order = Got()
-        queue.register_handler(
-            "t", lambda task: order.add_from_thread((task.data, anyio.from_thread.run_sync(anyio.current_time)))
-        )
-        await queue.start()
-        began = anyio.current_time()
-        await queue.submit("t", "later", delay=2, priority=10)
-        await queue.submit("t", "now", delay=0)
-        (first, _), (second, at) = await order.wait(2)
-        assert (first, second) == ("now", "later")
-        assert 1 <= at - began < 5
+async def test_idempotency_keys_are_scoped_to_their_queue(open_backend: OpenBackend):
+    async def submit(name: str) -> str:
+        async with queue_at(backend, name) as queue:
+            return await queue.submit("pay", idempotency_key="order-7")
 
-
-async def test_a_task_is_not_run_after_its_deadline(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        got = Got()
-        queue.register_handler("t", got.hear)
-        handle = await queue.submit("t", deadline=0.01)
-        await anyio.sleep(0.05)
-        await queue.start()
-        with pytest.raises(TaskExpired):
-            await handle.result(timeout=DEADLINE_S)
-        assert not got.all
-
-
-async def test_an_idempotency_key_makes_one_task(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as other:
-        got = Got()
-        queue.register_handler("pay", got.hear)
-        queue.register_handler("ship", got.hear)
-        first = await queue.submit("pay", 1, idempotency_key="order-7")
-        again = [await each.submit("pay", 2, idempotency_key="order-7") for each in (queue, other)]
-        assert again == [first, first]
-        assert await queue.submit("ship", 3, idempotency_key="order-7") != first
-        await queue.start()
-        await got.wait(2)
-        assert await queue.submit("pay", 4, idempotency_key="order-7") == first  # also once it has run
-        assert await queue.submit("pay", 5, idempotency_key="order-8") != first
-        await got.wait(3)
-        assert sorted(task.data for task in got.all) == [1, 3, 5]
-        async with queue_at(backend, word()) as another:  # a key is its queue's
-            assert await another.submit("pay", 6, idempotency_key="order-7") != first
-
-
-async def test_an_idempotency_key_expires(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word(), idempotency_ttl_s=0.3) as queue:
-        first = await queue.submit("pay", 1, idempotency_key="order-7")
-
-        async def is_free() -> bool:
-            return await queue.submit("pay", 2, idempotency_key="order-7") != first
-
-        await eventually(is_free, "the key is free")
-
-
-async def test_a_task_is_cancelled_wherever_it_is(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as asker:
-        gate, ended = Gate(), anyio.Event()
-
-        @queue.handler("runs")
-        async def runs(task: QueueTask[Any]) -> None:
-            try:
-                await gate(task)
-            finally:
-                ended.set()
-
-        running, queued = await queue.submit("runs", "running"), await queue.submit("runs", "queued")
-        delayed = await queue.submit("runs", "delayed", delay=2)
-        await queue.start()
-        await gate.got.wait(1)
-        told = await asker.handle(running).cancel()
-        assert (told.state, told.found, told.worker) == ("cancelled", "running", f"{queue.source}/{queue.name}")
-        await ended.wait()
-        await gate.got.wait(2)
-        gate.open.set()
-        await queued.result(timeout=DEADLINE_S)
-        assert (await delayed.cancel()).found == "not held"
-        for handle in (running, delayed):
-            with pytest.raises(TaskCancelled):
-                await handle.result(timeout=DEADLINE_S)
-        assert (await queued.cancel()).state == "succeeded"  # it had ended, and keeps its end
-        last = await queue.submit("runs", "last", delay=3)  # behind the one that is not to run
-        await last.result(timeout=DEADLINE_S)
-        assert gate.got.all == ["running", "queued", "last"]
-
-
-async def test_a_thread_cannot_be_cancelled_and_the_answer_says_so(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        go, runs = threading.Event(), Got()
-
-        @queue.handler("blocks")
-        def blocks(task: QueueTask[Any]) -> None:
-            runs.add_from_thread(task.task_id)
-            assert go.wait(DEADLINE_S)
-
-        await queue.start()
-        handle = await queue.submit("blocks")
-        await runs.wait(1)
-        told = await handle.cancel()
-        assert told.state == "cancelled"
-        assert "cannot be stopped" in told.note
-        go.set()
-        with pytest.raises(TaskCancelled):
-            await handle.result(timeout=DEADLINE_S)
+    async with open_backend() as backend:
+        name = word()
+        assert await submit(name) == await submit(name) != await submit(word())
 
 
 # -- what is known of it
-
-
-async def test_status_and_progress_of_a_task(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue, queue_at(backend, queue.name) as asker:
-        steps, said, go = {1: anyio.Event(), 2: anyio.Event()}, Got(), anyio.Event()
-
-        @queue.handler("long")
-        async def long(task: QueueTask[Any]) -> str:
-            said.add("started")
-            await steps[1].wait()
-            task.progress(0.25, "page 1 of 4")
-            said.add("told")
-            await steps[2].wait()
-            with raises(ValueError, "progress", 25):
-                task.progress(25)
-            return "done"
-
-        handle = await asker.submit("long")
-        status = await handle.status()
-        assert (status.state, status.progress) == ("queued or unknown", None)
-        await queue.start()
-        await said.wait(1)
-        status = await handle.status()
-        assert (status.state, status.attempts, status.progress) == ("running", 1, None)
-        assert status.worker == f"{queue.source}/{queue.name}"
-        steps[1].set()
-        await said.wait(2)
-        status = await handle.status()
-        assert (status.progress, status.note) == (0.25, "page 1 of 4")
-        assert (await handle.status()).progress == 0.25
-        go.set()
-        steps[2].set()
-        assert await handle.result(timeout=DEADLINE_S) == "done"
-        status = await handle.status()
-        assert (status.state, status.name, status.attempts) == ("succeeded", "long", 1)
-        assert [status.state async for status in handle.progress()] == ["succeeded"]
 
 
 async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_backend: OpenBackend):
@@ -662,13 +409,6 @@ async def test_a_worker_answers_pings_and_leaves_other_orders_to_others(open_bac
         assert await orders.ask("drain", role=role, wait_s=0.2) == []
         assert await (await queue.submit("t", 1)).result(timeout=DEADLINE_S) == 1
         await orders.close()
-
-
-async def test_waiting_for_a_result_times_out(open_backend: OpenBackend):
-    async with open_backend() as backend, queue_at(backend, word()) as queue:
-        handle = await queue.submit("t")
-        with raises(ResultTimeout, handle, 0.1):
-            await handle.result(timeout=0.1)
 
 
 # -- without a store, with another exchange, by another hand

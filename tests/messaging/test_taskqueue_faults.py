@@ -14,22 +14,19 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors import PermanentError
 from fogactors.bus import Delivery, Message
 from fogactors.core import Events
-from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable
+from fogactors.errors import BusUnavailable, QueueFull
 from fogactors.messages import DeadLetter
-from fogactors.messaging import QueueTask, TaskQueue, embedded_broker
-from fogactors.store.connect import embedded_store
-from fogactors.tasks.deadletter import from_delivery, replay_of
-from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskRequeued, TaskStarted
+from fogactors.messaging import QueueTask, TaskQueue
+from fogactors.tasks.deadletter import from_delivery
+from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.testing import EventRecorder
 from fogactors.timings import Timings
 from fogactors.wire import Queue
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
 from tests.support.backend import Backend, MemoryBackend, OpenBackend
-from tests.support.errors import raises
 from tests.support.polling import eventually
 
 from .support import DEADLINE_S, Got, word
@@ -203,24 +200,6 @@ async def test_no_submitted_task_is_lost_while_connections_break(open_backend: O
 
 
 @pytest.mark.asyncio
-async def test_a_submit_without_a_broker_is_an_error_in_time_and_the_worker_comes_back_with_it(
-    open_backend: OpenBackend,
-):
-    async with open_backend() as backend, queue_at(backend, word(), publish_timeout_s=2) as (queue, _):
-        got = Got()
-        queue.register_handler("t", got.hear)
-        await queue.start()
-        backend.down()
-        await eventually(lambda: not queue.session.bus.is_open, "the connection is lost")
-        with anyio.fail_after(10), pytest.raises(BusUnavailable):
-            await queue.submit("t", 1)
-        backend.up()
-        await queue.session.bus.wait_open()
-        await queue.submit("t", 2)
-        await eventually(lambda: any(task.data == 2 for task in got.all), "the worker is back")
-
-
-@pytest.mark.asyncio
 async def test_deleted_queues_are_declared_again(open_backend: OpenBackend):
     async with (
         open_backend() as backend,
@@ -285,68 +264,7 @@ async def test_a_full_queue_refuses_tasks_and_blocks_no_other_queue(open_backend
             await queue.submit("t", "last")
 
 
-@pytest.mark.asyncio
-async def test_without_an_available_store_tasks_run_and_keys_are_refused():
-    url = f"memory://{word()}"
-    async with TaskQueue(url, "t", events=Events()) as queue:
-        got = Got()
-        queue.register_handler("t", got.hear)
-        embedded_store(url).unavailable = True
-        with pytest.raises(StoreUnavailable):
-            await queue.submit("t", 1, idempotency_key="k")
-        assert await queue.size() == 0
-        await queue.start()
-        handle = await queue.submit("t", 2)
-        await got.wait(1)
-        with raises(StoreUnavailable, handle):
-            await handle.cancel()
-        pending = embedded_broker(url).depths()["results.pending"]
-        await eventually(lambda: embedded_broker(url).depths()["results.pending"].ready == 1, f"it waits: {pending}")
-        embedded_store(url).unavailable = False
-        await queue.submit("t", 3, idempotency_key="k")
-        await got.wait(2)
-        assert [task.data for task in got.all] == [2, 3]
-
-
 # -- dead letters
-
-
-@pytest.mark.asyncio
-@pytest.mark.parametrize("priority", [9, 5, 1])
-async def test_a_dead_letter_says_why_and_a_replay_goes_back_to_where_it_came_from(
-    open_backend: OpenBackend, priority: int
-):
-    async with open_backend() as backend, queue_at(backend, word()) as (queue, recorder):
-        got, broken = Got(), True
-
-        @queue.handler("t")
-        async def handle(task: QueueTask[str]) -> str:
-            if broken:
-                raise PermanentError("no such printer")
-            got.add(task)
-            return task.data
-
-        await queue.start()
-        handle_ = await queue.submit("t", "x", priority)
-        await recorder.wait_for(TaskDeadLettered, timeout=DEADLINE_S)
-        (letter,) = await letters(queue, 1)
-        assert (letter.reason, letter.task_id, letter.attempts, letter.name) == ("failed", handle_, 1, "t")
-        assert letter.origin == recorder.of(TaskDeadLettered)[0].origin
-        assert letter.worker == f"{queue.source}/{queue.name}"
-        assert letter.error is not None
-        assert (letter.error.type, letter.error.message) == ("PermanentError", "no such printer")
-        assert "in handle" in (letter.error.traceback or "")
-        broken = False
-        replay = replay_of(letter)
-        await queue.session.bus.publish(replay.exchange, replay.key, replay.message)
-        (task,) = await got.wait(1)
-        assert (task.task_id, task.priority, task.retry_count) == (handle_, priority, 0)
-
-        async def is_done() -> bool:
-            return (await handle_.outcome(timeout=1)).state == "succeeded"
-
-        await eventually(is_done, "the record is that of the replay")
-        assert await handle_.result(timeout=1) == "x"
 
 
 @pytest.mark.asyncio
@@ -402,29 +320,6 @@ async def test_closing_a_queue_finishes_running_tasks_and_hands_back_the_others_
             await queue.start()
             await got.wait(4)
         assert sorted(got.all) == [0, 1, 2, 10]
-
-
-@pytest.mark.asyncio
-async def test_tasks_that_exceed_the_drain_are_handed_back():
-    url = f"memory://{word()}"
-    async with TaskQueue(url, "t") as queue:
-        began, got = anyio.Event(), Got()
-
-        async def hangs(task: QueueTask[Any]) -> None:
-            began.set()
-            await anyio.sleep_forever()
-
-        queue.register_handler("t", hangs)
-        handle = await queue.submit("t", 1)
-        await queue.start(drain_s=0.05)
-        await began.wait()
-        await queue.stop()
-        async with TaskQueue(url, "t") as other:
-            other.register_handler("t", got.hear)
-            await other.start()
-            await got.wait(1)
-            assert await handle.result(timeout=DEADLINE_S) is None
-        assert got.all[0].retry_count == 0
 
 
 @pytest.mark.asyncio

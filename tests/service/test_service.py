@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import pickle
 import re
-import traceback
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -17,13 +16,13 @@ from fogactors import Context, Service
 from fogactors.errors import ConfigError, TaskDefinitionError, TaskFailed
 from fogactors.tasks.task import task
 from fogactors.testing import eventually
+from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
 shop = Service("shop")
 seen: list[str] = []
-half_is_seen = anyio.Event()
 
 
 @shop.task(priority="high")
@@ -54,50 +53,15 @@ def submits_inside() -> None:
 
 
 @shop.task
-async def bake(ctx: Context = Context()) -> None:
-    ctx.progress(0.5, "in the oven")
-    seen.append(ctx.id)
-    await anyio.sleep_forever()
-
-
-@shop.task
-async def fails() -> None:
-    raise ConnectionError("no luck")
-
-
-@shop.task
-async def halves(ctx: Context = Context()) -> None:
-    ctx.progress(0.5)
-    await half_is_seen.wait()
-
-
-@shop.task
 async def order_all(orders: list[str]) -> list[dict[str, int]]:
     handles = [await charge.submit(order) for order in orders]
     return [await handle.result(timeout=10) for handle in handles]
-
-
-@shop.task
-async def conversation(child: bool = True, ctx: Context = Context()) -> list[str]:
-    handle = await conversation.submit(child=False) if child else None
-    return [ctx.correlation_id, *(await handle.result(timeout=10) if handle else ())]
 
 
 async def test_a_submitted_task_runs_and_its_typed_result_comes_back():
     async with shop:
         assert await (await charge.submit("order-7", cents=1250)).result(timeout=10) == {"order-7": 1250}
         assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
-
-
-async def test_a_handle_is_made_of_an_id_alone():
-    async with shop:
-        submitted = await shout.submit("fog")
-        assert await shop.handle(submitted.id).result(timeout=10) == "FOG"
-
-
-async def test_a_task_knows_which_attempt_it_is():
-    async with shop:
-        assert await (await attempts.submit()).result(timeout=10) == 2
 
 
 async def test_a_task_in_a_worker_process_knows_its_id():
@@ -122,44 +86,10 @@ async def test_what_a_task_raises_is_in_the_log_with_its_traceback(caplog):
     assert 'raise ConnectionError("not yet")' in record.exc_text
 
 
-async def test_the_error_of_a_failed_task_has_the_traceback_of_its_function():
-    async with shop:
-        handle = await fails.submit()
-        with pytest.raises(TaskFailed, match="ConnectionError: no luck") as caught:
-            await handle.result(timeout=10)
-    assert 'raise ConnectionError("no luck")' in "".join(traceback.format_exception(caught.value))
-
-
-async def test_progress_is_followed_until_the_task_ends():
-    states: list[tuple[str, float | None]] = []
-    async with shop:
-        handle = await halves.submit()
-        async for status in handle.progress():
-            states.append((status.state, status.progress))
-            if status.progress == 0.5:
-                half_is_seen.set()
-    assert states[-2:] == [("running", 0.5), ("succeeded", None)]
-
-
-async def test_progress_is_in_the_status():
-    async with shop:
-        handle = await bake.submit()
-        await eventually(lambda: handle.id in seen, "it runs")
-        status = await handle.status()
-        assert (status.state, status.progress, status.note) == ("running", 0.5, "in the oven")
-        await handle.cancel()
-
-
 async def test_a_task_may_submit_others_and_wait_for_them():
     async with shop:
         handle = await order_all.submit(["a", "b"])
         assert await handle.result(timeout=20) == [{"a": 100}, {"b": 100}]
-
-
-async def test_what_a_task_submits_belongs_to_its_conversation():
-    async with shop:
-        handle = await conversation.submit()
-        assert await handle.result(timeout=20) == [handle.id, handle.id]
 
 
 async def test_a_task_is_called_as_any_function_in_a_unit_test():
@@ -242,9 +172,13 @@ async def test_other_threads_use_the_system_that_runs_here():
         assert await anyio.to_thread.run_sync(lambda: anyio.run(page)) == "THERE"
 
 
-async def test_another_thread_is_told_when_the_event_loop_of_the_service_is_blocked(monkeypatch: pytest.MonkeyPatch):
-    for module in ("connection", "blocking"):
-        monkeypatch.setattr(f"fogactors.service.{module}.BLOCKED_S", 0.1)
+async def test_another_thread_is_told_when_the_event_loop_of_the_service_is_blocked():
+    shop = Service("blocked")
+    shop.connection.timings = Timings(loop_call_s=0.1)
+
+    @shop.task
+    def shout(text: str) -> str:
+        return text.upper()
 
     async def page() -> None:
         async with shop:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import anyio
 
-from fogactors.tasks.retry import Retry, RetryPolicy, Skip
+from fogactors.tasks.retry import RetryPolicy, Skip
 from fogactors.tasks.task import Registry, task
 from tests.panics import PanicException
 
@@ -188,14 +188,6 @@ async def flaky(name: str, failures: int) -> int:
     began(name)
     if runs[name] <= failures:
         raise ConnectionError(f"failure {runs[name]}")
-    return runs[name]
-
-
-@task(registry=registry, retry=RetryPolicy(attempts=2, first_s=60))
-async def again(name: str, delay: float) -> int:
-    began(name)
-    if runs[name] == 1:
-        raise Retry(delay, "not yet")
     return runs[name]
 
 

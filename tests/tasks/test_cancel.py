@@ -99,32 +99,6 @@ async def test_a_cancelled_worker_process_is_killed(tmp_path):
             await handle.result(5)
 
 
-async def test_a_task_in_the_run_queue_is_cancelled_and_never_runs():
-    async with listening() as system:
-        running = [await system.submit(tasks.hold, name, "gate") for name in "abcd"]
-        waiting = await system.submit(tasks.note, "waits")
-        await eventually(lambda: sum(d.unsettled for d in system.broker.depths().values()) >= 5, "it is in hand")
-        answer = await waiting.cancel()
-        assert (answer.state, answer.found, answer.worker) == ("cancelled", "waiting", WORKER)
-        tasks.gate("gate").set()
-        assert [await handle.result(5) for handle in running] == list("abcd")
-        await settled(system)
-        assert tasks.runs["waits"] == 0
-
-
-@pytest.mark.parametrize("delay_s", [None, 1.0], ids=["queued", "delayed"])
-async def test_a_queued_task_is_cancelled_and_never_runs(delay_s):
-    async with listening() as system:
-        await system.stop()
-        handle = await system.submit(tasks.note.options(delay_s=delay_s), "a")
-        answer = await handle.cancel()
-        assert (answer.state, answer.found, answer.worker) == ("cancelled", "not held", None)
-        assert answer.note.endswith("or there is no task with this id")
-        with pytest.raises(TaskCancelled):
-            await handle.result(0.1)
-        assert sum(depth.ready for depth in system.broker.depths().values()) == 1
-
-
 async def test_a_task_cancelled_during_its_delay_never_runs():
     async with listening() as system:
         handle = await system.submit(tasks.note.options(delay_s=1), "a")  # a tenth of it: the delay queue is a fast one
@@ -132,16 +106,6 @@ async def test_a_task_cancelled_during_its_delay_never_runs():
         await system.recorder.wait_for(TaskFinished, task_id=handle.id, state="cancelled")
         await settled(system)
         assert tasks.runs["a"] == 0
-
-
-async def test_cancelling_an_ended_task_keeps_its_result():
-    async with listening() as system:
-        handle = await system.submit(tasks.note, "a")
-        await handle.result(5)
-        assert await handle.cancel() == Cancellation(
-            task_id=handle.id, state="succeeded", found="not held", worker=WORKER, note="it had already succeeded"
-        )
-        assert await handle.result(5) == "a"
 
 
 async def test_a_closed_submitter_stops_listening():

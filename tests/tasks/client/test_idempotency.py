@@ -71,23 +71,6 @@ async def test_a_second_submit_with_a_key_publishes_nothing():
         assert (task.id, task.idempotency_key, task.hops) == (first.id, "order-7", 0)
 
 
-async def test_the_handle_of_a_second_submit_has_the_result():
-    async with fog(timings=TIMINGS) as system:
-        assert [await (await system.submit(ORDER_7, name)).result(5) for name in ("a", "b")] == ["a", "a"]
-        assert tasks.runs == {"a": 1}
-
-
-async def test_a_key_belongs_to_one_task_name():
-    async with Shops() as shops:
-        shop = await shops.shop()
-        note = await shop.submit(ORDER_7, "a")
-        hold = await shop.submit(tasks.hold.options(idempotency_key="order-7"), "a")
-        raw = await shop.submit_raw(tasks.note.name, ORDER_7.encode_args("a"), tier="light", idempotency_key="order-7")
-        assert note.id != hold.id
-        assert raw.id == note.id
-        assert len(await shops.published()) == 2
-
-
 async def test_an_expired_key_makes_another_task():
     async with Shops() as shops:
         shop = await shops.shop()

@@ -7,18 +7,16 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.errors import TaskExpired, TaskFailed, TaskResultError, WorkerLost
+from fogactors.errors import TaskFailed, TaskResultError, WorkerLost
 from fogactors.messages import TaskMessage
 from fogactors.tasks.events import (
     TaskDeadLettered,
     TaskFinished,
     TaskRejected,
-    TaskRetried,
     TaskStarted,
     ThreadAbandoned,
     WorkerCrashed,
 )
-from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.threads import ThreadCall
 from fogactors.testing.kit import eventually
 from fogactors.wire import encode
@@ -123,11 +121,6 @@ async def test_a_task_that_cancels_itself_does_not_affect_the_executor():
         await settled(system)
 
 
-async def test_a_task_with_nothing_to_do_succeeds_without_a_value():
-    async with fog() as system:
-        assert await (await system.submit(tasks.bad, "skip")).result(5) is None
-
-
 @pytest.mark.parametrize("task", [tasks.hang, tasks.hang_process])
 async def test_a_task_that_hangs_ends_at_its_time_limit(task):
     async with fog() as system:
@@ -193,32 +186,6 @@ async def test_a_task_is_handed_back_when_no_process_can_start(monkeypatch, tmp_
 # -- retries
 
 
-async def test_a_failed_attempt_is_followed_by_another_until_one_succeeds():
-    async with fog() as system:
-        handle = await system.submit(tasks.flaky, "a", 1)
-        assert await handle.result(5) == 2
-        assert (await handle.outcome(1)).attempts == 2
-        event = system.recorder.of(TaskRetried)[0]
-        assert (event.attempt, event.delay_s, event.error) == (1, 0.2, "ConnectionError: failure 1")
-        await settled(system)
-
-
-async def test_the_number_of_attempts_is_limited():
-    async with fog() as system:
-        policy = RetryPolicy(attempts=2, first_s=0.1, jitter=False)
-        handle = await system.submit(tasks.flaky.options(retry=policy), "a", 99)
-        with pytest.raises(TaskFailed, match="ConnectionError: failure 2"):
-            await handle.result(5)
-        assert (tasks.runs["a"], (await handle.outcome(1)).attempts) == (2, 2)
-        await settled(system)
-
-
-async def test_retry_sets_the_delay_of_the_next_attempt():
-    async with fog() as system:
-        assert await (await system.submit(tasks.again, "a", 0.3)).result(5) == 2
-        assert system.recorder.of(TaskRetried)[0].delay_s == 0.3
-
-
 async def test_an_early_task_is_delayed_again_without_an_attempt():
     async with fog(skip_delays=False) as system:
         not_before = system.now() + timedelta(seconds=20)
@@ -230,30 +197,6 @@ async def test_an_early_task_is_delayed_again_without_an_attempt():
         assert (result.state, result.attempts) == ("succeeded", 1)
         assert system.recorder.of(TaskStarted)[0].at > not_before - timedelta(seconds=1)
         await settled(system)
-
-
-async def test_a_delayed_task_waits_in_the_delay_queues():
-    async with fog() as system:
-        handle = await system.submit(tasks.note.options(delay_s=1.0), "later")
-        assert system.ready(retry_exchange(1)) == 1
-        assert tasks.runs["later"] == 0
-        await handle.result(5)
-
-
-async def test_a_task_past_its_deadline_does_not_run():
-    async with fog() as system:
-        for name in "abcd":
-            await system.submit(tasks.hold, name, "all")
-        handle = await system.submit(tasks.note.options(deadline_s=0.05), "late")
-        await anyio.sleep(0.1)
-        tasks.gate("all").set()
-        with pytest.raises(TaskExpired):
-            await handle.result(5)
-        assert tasks.runs["late"] == 0
-        result = await handle.outcome(1)
-        assert (result.attempts, result.started) == (0, None)
-        await settled(system)
-        assert system.dead_letters[0].reason == "expired"
 
 
 async def test_the_deadline_applies_to_the_first_attempt_only():

@@ -1,0 +1,1 @@
+"""Behavior that `@task`, `Service` and `TaskQueue` share, tested on both backends."""
