@@ -33,7 +33,8 @@ except ImportError:  # Windows
     fcntl = None
 
 NAME: Final = "fogactors.db"
-VERSION: Final = 2
+VERSION: Final = 3
+"""Version 2 added message priorities. Version 3 saves the store as Redis keys; see `store.embedded.upgrade`."""
 RETRY_S: Final = 1.0
 """The wait before a failed transaction is repeated."""
 CLOSE_S: Final = 10.0
@@ -96,6 +97,7 @@ class _Changes:
     emptied: list[tuple[str, int]] = field(default_factory=list[Any])
     entries: dict[tuple[str, str], tuple[float | None, bytes] | None] = field(default_factory=dict[Any, Any])
     chunks: dict[int, bytes | None] = field(default_factory=dict[int, Any])
+    is_upgrade: bool = False
 
 
 @dataclass(slots=True)
@@ -110,6 +112,7 @@ class Journal:
     """The journal of one process. Its methods are for the event loop, and do not block.
 
     Attributes:
+        needs_upgrade: whether the store entries have the format of an earlier version.
         waiting: the ids of the saved messages that were not delivered, in the order of their arrival, by queue and
             priority. For one reader, which empties it.
         returned: the messages that were delivered and not settled. For the same reader.
@@ -121,6 +124,8 @@ class Journal:
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         self._connection = connection
+        self.path = path
+        self.needs_upgrade: bool = connection.execute("PRAGMA user_version").fetchone()[0] < VERSION
         self._reader = sqlite3.connect(path)
         self._loop = asyncio.get_running_loop()
         self._changes: _Changes | None = None
@@ -222,6 +227,11 @@ class Journal:
     def drop(self, kind: str, key: str) -> None:
         self._now().entries[kind, key] = None
 
+    def mark_upgraded(self) -> None:
+        """Set the current version, in the same transaction as the other changes of this event loop iteration."""
+        self._now().is_upgrade = True
+        self.needs_upgrade = False
+
     async def saved(self) -> str:
         """Wait until all changes until now are saved, or could not be. Return the error then, otherwise an empty
         text."""
@@ -254,9 +264,9 @@ class Journal:
         """Save a chunk of the history; `None` deletes it."""
         self._now().chunks[position] = chunk
 
-    def chunk_sizes(self) -> list[tuple[int, int]]:
-        """Return the position and the bytes of each chunk, while the program starts."""
-        return self._connection.execute("SELECT position, length(chunk) FROM history ORDER BY position").fetchall()
+    def read_all_chunks(self) -> dict[int, bytes]:
+        """Return all saved chunks by position, in order. This blocks, so call it only at startup."""
+        return dict(self._reader.execute("SELECT position, chunk FROM history ORDER BY position"))
 
     def read_chunk(self, position: int) -> bytes:
         """Return a saved chunk. This blocks for one indexed read, but does not wait for a commit in progress."""
@@ -343,6 +353,8 @@ class Journal:
         run = self._connection.executemany
         with self._connection:
             self._connection.execute("BEGIN")
+            if any(changes.is_upgrade for changes in all_changes):
+                self._connection.execute(f"PRAGMA user_version = {VERSION}")
             run("INSERT OR REPLACE INTO messages VALUES (?, ?, ?, ?, ?, ?)", added)
             marks = [(id_, returns) for id_, returns in delivered.items() if id_ not in removed]
             run("INSERT OR REPLACE INTO delivered VALUES (?, ?)", marks)

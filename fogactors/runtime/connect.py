@@ -164,8 +164,12 @@ async def embedded_servers(
     broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
     broker.declare(topology)  # The broker may already exist.
     if journal is not None:
-        broker.keep(journal)
         keyspace.keep(journal)
+        if journal.needs_upgrade:
+            from fogactors.store.embedded.upgrade import upgrade
+
+            await upgrade(journal, keyspace)
+        broker.keep(journal)
     async with attended(broker):
         yield broker, keyspace
 

@@ -49,7 +49,7 @@ class Collection:
     __slots__ = ("fields", "kind", "order")
 
     def __init__(self, kind: Kind) -> None:
-        self.kind = kind
+        self.kind: Kind = kind
         self.fields: dict[bytes, Any] = {}
         self.order: Any = None
         if kind not in ("hash", "set"):
