@@ -1,4 +1,4 @@
-"""`fogactors migrate`: move what waits in a `fogactors up` to a RabbitMQ and a Redis."""
+"""`fogactors migrate`: move the data of `fogactors up` to RabbitMQ and Redis."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from fogactors.config.settings import Settings, with_tls
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.journal import NAME, Journal
 from fogactors.messaging.rpc_client import RPCClient
-from fogactors.ops.migrate import MIGRATION, Moved, Step, take_step
+from fogactors.ops.migrate import MIGRATION, MigrationProgress, MigrationStep, run_step
 from fogactors.runtime.connect import embedded_servers
 from fogactors.runtime.discovery import data_directory, find_for_command, use
 from fogactors.runtime.instance import running_instance
 from fogactors.wire.url import MEMORY
 
-ANSWER_S: Final = 3600.0
-"""Time for a step. The longest copies the store."""
-EXIT_LEFT: Final = 1
+STEP_TIMEOUT_S: Final = 3600.0
+"""Long enough for the step that copies the whole store."""
+EXIT_INCOMPLETE: Final = 1
 
-Take = Callable[[Step], Awaitable[Moved]]
+RunStep = Callable[[MigrationStep], Awaitable[MigrationProgress]]
 
 
 @in_loop
@@ -40,27 +40,27 @@ async def migrate(
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option("--data", metavar="DIR", help="The data of a `fogactors up` that does not run; by default yours."),
+        typer.Option("--data", metavar="DIR", help="Data directory of a stopped `up`; defaults to this project's."),
     ] = None,
     json: Json = False,
 ) -> int:
-    """Move what waits in `fogactors up` to a RabbitMQ and a Redis.
+    """Move queued messages and stored data to RabbitMQ and Redis.
 
-    It can be repeated. Exits 1 while something is left."""
+    The source is `fogactors up`. Safe to repeat. Exits 1 if messages remain."""
     settings = load_settings(is_client=False)
     to = with_tls(to, settings.tls)
     if store is not None:
         store = with_tls(store, settings.tls)
         if not store.startswith(("redis://", "rediss://")):
-            raise ConfigError("--store is the URL of a Redis, such as redis://user:password@host/0")
-    counts, last = Counter[str](), Moved(counts={})
-    async with _source(settings, to, data) as take:
-        for step in (Step(part=part, to=to, store=store) for part in ("store", "queues", "letters")):
-            moved = await take(step)
+            raise ConfigError("--store must be a Redis URL, such as redis://user:password@host/0")
+    counts, last = Counter[str](), MigrationProgress(counts={})
+    async with _source(settings, to, data) as run:
+        for step in (MigrationStep(part=part, to=to, store=store) for part in ("store", "queues", "letters")):
+            moved = await run(step)
             counts.update(moved.counts)
             while moved.left and moved.counts:
-                print_stderr(f"{counts.total():,} moved, {moved.left:,} or more wait")
-                moved = await take(structs.replace(step, after=moved.after))
+                print_stderr(f"{counts.total():,} moved, at least {moved.left:,} remaining")
+                moved = await run(structs.replace(step, after=moved.after))
                 counts.update(moved.counts)
             last = moved if step.part == "queues" else last
     if json:
@@ -69,32 +69,28 @@ async def migrate(
         for name, count in (+counts).items():
             print_line(f"{count:>9,}  {name}")
     if store is None:
-        print_stderr(
-            "schedules, results, cancellations, steps and idempotency keys stay here; --store names a Redis for them"
-        )
+        print_stderr("schedules, results, cancellations, steps and idempotency keys were not copied; use --store")
     for queue in last.full:
-        print_stderr(f"the new broker takes no more for {queue}; start workers there")
+        print_stderr(f"{queue} is full on the new broker; start workers there")
     if last.left or last.held:
-        print_stderr(
-            f"{last.left + last.held:,} messages are left, {last.held:,} of them with workers; run this again later"
-        )
-        return EXIT_LEFT
+        print_stderr(f"{last.left + last.held:,} messages remain ({last.held:,} held by workers); retry later")
+        return EXIT_INCOMPLETE
     return 0
 
 
 @asynccontextmanager
-async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[Take]:
-    """Provide a function that takes a step: in the `fogactors up` that runs, or else here, with its data."""
+async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenerator[RunStep]:
+    """Provide a function that runs a step in `fogactors up` if it is running, otherwise on its data directory."""
     link = find_for_command() if data is None else None
     running = use(link) if link and running_instance(link) else None
     if running is not None:
         if parse_hosts(to).hosts == parse_hosts(running.url).hosts:
-            raise ConfigError("--to names the `fogactors up` itself; name the new broker")
+            raise ConfigError("--to points to `fogactors up` itself; specify the new broker")
         async with RPCClient(running.url, name="fogactors migrate") as client:
 
-            async def call(step: Step) -> Moved:
+            async def call(step: MigrationStep) -> MigrationProgress:
                 try:
-                    return await client.call(MIGRATION, step, returns=Moved, timeout=ANSWER_S)
+                    return await client.call(MIGRATION, step, returns=MigrationProgress, timeout=STEP_TIMEOUT_S)
                 except RemoteError as error:
                     kind = getattr(errors, error.type, None)
                     if isinstance(kind, type) and issubclass(kind, FogError):
@@ -103,9 +99,9 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
 
             yield call
         return
-    folder = data or (link.resolve().parent if link else data_directory())
-    if not (folder / NAME).is_file():
-        raise ConfigError(f"no `fogactors up` runs, and {folder} has no data of one")
-    inside = replace(settings, bus=replace(settings.bus, url=MEMORY), store=replace(settings.store, url=MEMORY))
-    async with Journal.open(folder) as journal, embedded_servers(inside, journal) as (broker, keyspace):
-        yield lambda step: take_step(settings, broker, keyspace, step)
+    directory = data or (link.resolve().parent if link else data_directory())
+    if not (directory / NAME).is_file():
+        raise ConfigError(f"`fogactors up` is not running and {directory} has no journal; specify --data DIR")
+    embedded = replace(settings, bus=replace(settings.bus, url=MEMORY), store=replace(settings.store, url=MEMORY))
+    async with Journal.open(directory) as journal, embedded_servers(embedded, journal) as (broker, keyspace):
+        yield lambda step: run_step(settings, broker, keyspace, step)

@@ -26,8 +26,7 @@ from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, FogError
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
-from fogactors.ops import migrate
-from fogactors.ops.migrate import Moved, Step, take_step
+from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
 from fogactors.store import Keyspace, local_store
 from fogactors.store.flows import END, FlowHead, Node
 from fogactors.wire import fog_topology
@@ -51,9 +50,9 @@ class Up:
         self.broker, self.store, self.services = broker, Keyspace(), services
         self.bus, self.store_client = MemoryBus(broker), local_store(self.store)
 
-    async def move(self, part: Literal["store", "queues", "letters"], after: int | None = None) -> Moved:
-        step = Step(part=part, to=self.services.amqp_url, store=self.services.redis_url, after=after)
-        return await take_step(Settings(), self.broker, self.store, step)
+    async def move(self, part: Literal["store", "queues", "letters"], **options) -> MigrationProgress:
+        step = MigrationStep(part=part, to=self.services.amqp_url, store=self.services.redis_url, **options)
+        return await run_step(Settings(), self.broker, self.store, step)
 
 
 @asynccontextmanager
@@ -213,20 +212,18 @@ async def test_queues_of_services_are_made_at_the_new_broker(services):
         assert (await bus.inspect("work.bakery")).ready == 1
 
 
-async def test_dead_letters_are_copied_in_steps(services, monkeypatch):
-    monkeypatch.setattr(migrate, "STEP_S", 0.0)
-    monkeypatch.setattr(migrate, "AT_ONCE", 2)
+async def test_dead_letters_are_copied_in_steps(services):
     async with running(services) as up, connected(services) as bus:
-        for number in range(3):
+        for number in range(BATCH_SIZE + 1):
             await up.bus.publish(DLQ_STREAM, "task.failed", Message(str(number).encode(), type="dead_letter"))
-        first = await up.move("letters")
-        assert (first.counts, first.left) == ({DLQ_STREAM: 2}, 1)
+        first = await up.move("letters", duration_s=0)
+        assert (first.counts, first.left) == ({DLQ_STREAM: BATCH_SIZE}, 1)
         last = await up.move("letters", after=first.after)
         assert (last.counts, last.left) == ({DLQ_STREAM: 1}, 0)
         bodies: list[bytes] = []
-        await bus.consume(DLQ_STREAM, lambda each: bodies.append(each.body), prefetch=10, offset="first")
-        await eventually(lambda: len(bodies) == 3, "the dead letters")
-    assert bodies == [b"0", b"1", b"2"]
+        await bus.consume(DLQ_STREAM, lambda each: bodies.append(each.body), prefetch=2 * BATCH_SIZE, offset="first")
+        await eventually(lambda: len(bodies) > BATCH_SIZE, "the dead letters")
+    assert bodies == [b"%d" % number for number in range(BATCH_SIZE + 1)]
 
 
 async def test_results_cancellations_and_idempotency_keys_are_copied(services):

@@ -1,0 +1,60 @@
+"""Copy the data of an embedded store to Redis, for `fogactors migrate`.
+
+Workers may already use the target, so its existing values take precedence. Copying needs only the permissions of the
+roles `task-worker` and `task-submitter`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from fogactors.messages import TaskResult
+from fogactors.store.client import Store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.results import CANCELLED
+from fogactors.store.schedules import Schedule
+from fogactors.wire.codec import decode
+
+_WHAT: Final = "copy the store"
+
+
+def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[bytes], Awaitable[None]], list[bytes]]]:
+    """Return, by kind of data, an idempotent function that copies one item, and the items to call it with."""
+    read, write = source.execute, partial(target.transport.command, _WHAT)
+
+    async def copy_key(key: bytes) -> None:
+        """Copy a string, or the fields of a hash, with its remaining time to live."""
+        ttl_ms, value = read("PTTL", key), source.database.get(key)
+        if ttl_ms <= 0 or value is None:
+            return
+        if isinstance(value, bytes):
+            await write("SET", key, value, "NX", "PX", ttl_ms)
+        else:
+            for field, content in list(value.fields.items()):
+                await write("HSETNX", key, field, content)
+            await write("PEXPIRE", key, ttl_ms, "NX")
+
+    async def copy_cancellation(member: bytes) -> None:
+        if expires := read("ZSCORE", CANCELLED, member):
+            await write("ZADD", CANCELLED, "NX", expires, member)
+
+    async def copy_result(key: bytes) -> None:
+        """Use `record`, which also replaces the result of an earlier generation and notifies waiting clients."""
+        if body := read("GET", key):
+            await target.record(decode(body, TaskResult), ttl_s=read("PTTL", key) / 1000)
+
+    async def copy_schedule(key: bytes) -> None:
+        """Use `swap`, because a schedule and its two indexes must change together."""
+        if body := read("HGET", key, "body"):
+            schedule = decode(body, Schedule)
+            await target.schedules.swap(schedule.id, "", schedule)
+
+    return {
+        "results": (copy_result, read("KEYS", "fog:result:*")),
+        "cancellations": (copy_cancellation, read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE")),
+        "idempotency keys": (copy_key, read("KEYS", "fog:once:*")),
+        "schedules": (copy_schedule, read("KEYS", "fog:schedule:state:*")),
+        "tasks with steps": (copy_key, read("KEYS", "fog:steps:*")),
+    }
