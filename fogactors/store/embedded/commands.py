@@ -49,10 +49,15 @@ def _options(words: Sequence[bytes], **arities: int) -> dict[str, Sequence[bytes
     return found
 
 
-def _integer(text: bytes) -> int:
-    if not _INTEGER.fullmatch(text):
+def _integer(text: bytes, minimum: int = -(2**63)) -> int:
+    if not _INTEGER.fullmatch(text) or not minimum <= int(text) < 2**63:
         raise ReplyError("ERR value is not an integer or out of range")
     return int(text)
+
+
+def _sum(stored: bytes | None, increment: bytes) -> int:
+    """Add to a stored integer, which is 0 if it does not exist. The result must fit in 64 bits."""
+    return _integer(b"%d" % (_integer(b"0" if stored is None else stored) + _integer(increment)))
 
 
 def _float(text: bytes) -> float:
@@ -165,7 +170,7 @@ def set_(db: Database, key: bytes, value: bytes, *words: bytes) -> str | None:
 
 @_command("allocates")
 def incr(db: Database, key: bytes) -> int:
-    value = _integer(db.string(key) or b"0") + 1
+    value = _sum(db.string(key), b"1")
     db.set_string(key, b"%d" % value, db.expiries.get(key))
     return value
 
@@ -210,7 +215,7 @@ def hsetnx(db: Database, key: bytes, field: bytes, value: bytes) -> int:
 
 @_command("allocates")
 def hincrby(db: Database, key: bytes, field: bytes, increment: bytes) -> int:
-    value = _integer(hget(db, key, field) or b"0") + _integer(increment)
+    value = _sum(hget(db, key, field), increment)
     db.put("hash", key, field, b"%d" % value)
     return value
 
@@ -269,12 +274,12 @@ def _score_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
 
 def _lex_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
     """Return the position of a bound among members that all have the same score."""
-    if bound in (b"-", b"+") or not zset.fields:
+    if bound in (b"-", b"+"):
         return 0 if bound == b"-" else len(zset.fields)
     if not bound.startswith((b"(", b"[")):
         raise ReplyError("ERR min or max not valid string range item")
     bisect = zset.order.bisect_left if bound.startswith(b"(") == is_upper else zset.order.bisect_right
-    return bisect((zset.order[0][0], bound[1:]))
+    return bisect((zset.order[0][0], bound[1:])) if zset.fields else 0
 
 
 @_command("reads")
@@ -287,7 +292,7 @@ def zrange(db: Database, key: bytes, low: bytes, high: bytes, *words: bytes) -> 
         ranks = _ranks(zset, low, high)
     if "LIMIT" in options:
         offset, count = map(_integer, options["LIMIT"])
-        ranks = ranks[offset : None if count < 0 else offset + count]
+        ranks = ranks[offset : None if count < 0 else offset + count] if offset >= 0 else range(0)
     entries = zset.order.islice(ranks.start, ranks.stop)
     return _with_scores(entries) if "WITHSCORES" in options else [member for _, member in entries]
 
@@ -327,6 +332,8 @@ def zadd(db: Database, key: bytes, *words: bytes) -> int:
     while words[start].isalpha() and words[start].lower() != b"inf":
         start += 1
     options, added = _options(words[:start], NX=0, XX=0, LT=0, GT=0), 0
+    if ("NX" in options and len(options) > 1) or options.keys() >= {"LT", "GT"}:
+        raise ReplyError("ERR these ZADD options are not compatible")
     for score, member in [(_float(score), member) for score, member in _pairs(words[start:])]:
         old = db.collection("zset", key).fields.get(member)
         if old is None:
@@ -345,7 +352,7 @@ def zrem(db: Database, key: bytes, *members: bytes) -> int:
 
 @_command("writes")
 def zpopmin(db: Database, key: bytes, count: bytes = b"1") -> list[bytes]:
-    popped = _with_scores(db.collection("zset", key).order.islice(0, _integer(count)))
+    popped = _with_scores(db.collection("zset", key).order.islice(0, _integer(count, minimum=0)))
     db.remove("zset", key, popped[::2])
     return popped
 
@@ -419,7 +426,7 @@ def xrange(db: Database, key: bytes, low: bytes, high: bytes, *words: bytes) -> 
     stream, options = db.collection("stream", key), _options(words, COUNT=1)
     inclusive = not low.startswith(b"("), not high.startswith(b"(")
     fields = stream.order.irange(_parse_id(low.lstrip(b"(")), _parse_id(high.lstrip(b"("), _MAX_ID), inclusive)
-    count = _integer(*options["COUNT"]) if options else None
+    count = _integer(options["COUNT"][0]) if options else None
     return [[_format_id(field), msgpack.decode(db.chunk(stream.fields[field]))] for field in islice(fields, count)]
 
 
@@ -440,5 +447,5 @@ def xtrim(db: Database, key: bytes, *words: bytes) -> int:
     if "MINID" in options:
         count = order.bisect_left(_parse_id(options["MINID"][0]))
     else:
-        count = max(0, len(order) - _integer(options["MAXLEN"][0]))
+        count = max(0, len(order) - _integer(options["MAXLEN"][0], minimum=0))
     return db.remove("stream", key, order.islice(0, count))

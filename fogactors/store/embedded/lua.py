@@ -6,11 +6,10 @@ reach Python or the operating system, load code, or create global variables.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any, Final, NoReturn, cast
-
-import msgspec
 
 from fogactors.store.embedded.data import ReplyError
 
@@ -26,6 +25,8 @@ local globals = setmetatable({
 return function(source) return setfenv(assert(loadstring('local KEYS, ARGV = ...; ' .. source, '=script')), globals) end
 """
 _JSON_NULL: Final = object()
+_parse_json: Final = json.JSONDecoder(parse_int=float).decode
+"""As in cjson, every number is a float, and one that is out of range is infinite."""
 
 
 class LuaSandbox:
@@ -86,21 +87,27 @@ class LuaSandbox:
 
     def _decode(self, text: bytes) -> Any:
         try:
-            return self._from_json(msgspec.json.decode(text))
-        except (msgspec.DecodeError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            return self._from_json(_parse_json(text.decode()))
+        except (AttributeError, ValueError, RecursionError) as error:
             raise ReplyError(f"ERR cannot decode JSON: {error}") from error
 
-    def _from_json(self, value: Any) -> Any:
-        if isinstance(value, str):
-            return value.encode()
-        if isinstance(value, dict):
-            fields = cast("dict[str, Any]", value)
-            return self._table({key.encode(): self._from_json(each) for key, each in fields.items()})
-        if isinstance(value, list):
-            return self._table([self._from_json(each) for each in cast("list[Any]", value)])
-        if value is None:
-            return _JSON_NULL
-        return value if isinstance(value, bool) else float(value)
+    def _from_json(self, document: Any) -> Any:
+        """Convert a JSON document to Lua values. It may be nested too deeply for recursion."""
+        root = self._table()
+        pending: list[tuple[Any, bytes | int, Any]] = [(root, 1, document)]
+        while pending:
+            parent, key, value = pending.pop()
+            if isinstance(value, str):
+                parent[key] = value.encode()
+            elif isinstance(value, dict):
+                parent[key] = table = self._table()
+                pending += [(table, name.encode(), each) for name, each in cast("dict[str, Any]", value).items()]
+            elif isinstance(value, list):
+                parent[key] = table = self._table()
+                pending += [(table, index, each) for index, each in enumerate(cast("list[Any]", value), 1)]
+            else:
+                parent[key] = _JSON_NULL if value is None else value
+        return root[1]
 
 
 def _number(value: Any) -> bytes:
