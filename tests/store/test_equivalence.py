@@ -1,0 +1,269 @@
+"""Random sequences of store operations and Redis commands must have the same effect on Redis and the embedded store.
+
+For a longer search with new examples, set `FOGACTORS_TEST_EXAMPLES=500` and pass `--timeout 0`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import sys
+from contextlib import closing, suppress
+from datetime import UTC, datetime, timedelta
+from operator import attrgetter
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+from msgspec import Raw
+
+from fogactors.errors import LeaseLost, StoreUnavailable
+from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
+from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, ParkedLetter, Store
+from fogactors.store.embedded import keyspace
+from fogactors.store.embedded.commands import COMMANDS
+from fogactors.store.flows import END, FlowHead, Node
+from fogactors.store.limits import Permit
+from fogactors.store.transport import LuaScript, Operations
+from tests.store.mirror import Mirror
+from tests.store.test_contract_schedules import stored
+
+pytestmark = pytest.mark.services
+
+EXAMPLES = int(os.environ.get("FOGACTORS_TEST_EXAMPLES", "0"))
+# Shrinking would exceed the test timeout, and a failure already names the first request that differs.
+search = settings(
+    phases=[Phase.generate],
+    max_examples=EXAMPLES or 25,
+    derandomize=not EXAMPLES,
+    suppress_health_check=list(HealthCheck),
+)
+
+
+@pytest.fixture
+def mirror(server, monkeypatch):
+    with closing(Mirror(server.url)) as mirror:
+        monkeypatch.setattr(keyspace, "time", SimpleNamespace(time=mirror.time))
+        yield mirror
+
+
+def one(*values):
+    return st.sampled_from(values)
+
+
+def sequences(steps):
+    return st.lists(st.one_of(steps), min_size=40, max_size=60)
+
+
+# -- Store operations. There are few distinct names, so that operations interact.
+
+
+def call(method: str, *args, **kwargs):
+    return method, st.tuples(st.just(method), st.tuples(*args), st.fixed_dictionaries(kwargs))
+
+
+AT = datetime(2026, 1, 1, tzinfo=UTC)
+FLOW = "a-1.flow"
+CHAIN = [Node(number=1, name="é"), Node(number=2, after=1, slot=END, task=Raw(b'{"text":"\\"\\n"}'))]
+GATHER = [
+    Node(number=1, slot="-1:0", error_slot="-1:0"),
+    Node(number=2, slot="-1:1"),
+    Node(number=-1, members=2, returns_errors=True),
+    Node(number=3, after=-1, slot=END),
+]
+
+name, task, flow = one("a", "é b"), one("a-1", "é-2"), one(FLOW)
+small, count, seconds = one(0, 1, 2), one(10, 1, 2), one(60, 2, 0.5)
+date = small.map(lambda days: AT + timedelta(days=days, microseconds=1))
+value = one(b"1", b'{"a":[null,1.5,"\\u00e9"]}', b"9" * 400, b"1e999", b"[" * 600 + b"]" * 600).map(Raw)
+
+
+def results(ids, *states):
+    return st.builds(
+        TaskResult, task_id=ids, name=one("n"), state=one(*states), generation=one(0, 1), value=value, finished=one(AT)
+    )
+
+
+result = results(task, "succeeded", "failed")
+step = one(*(f"{FLOW}.{number}" for number in (1, 2, 3)))
+start = st.builds(AttemptStart, task, one(0, 1), one(1, 2), one("", "m"), one(0, 1), name)
+lease = st.builds(Lease, one("lease"), name, one(1, 2), seconds)
+permit = st.builds(Permit, one("limit"), one("channel"), one(*"abc"), one(*"xyz"), small, one(0, 0.1, 3), seconds)
+heartbeat = st.builds(Heartbeat, node=name, role=one("role"), at=date)
+dead_letter = st.builds(
+    ParkedLetter, id=task, offset=small, reason=one("failed"), generation=small, revision=small, first=date, last=date
+)
+update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
+schedule_id = one("s/a", "s/b", "t/a")
+head = one(FlowHead(id=FLOW, name="flow", created=AT, correlation_id="c"))
+
+FAULTS = [call("transport.advance", one(0.125, 1, 3, 200)), call("transport.set_full", one(False, False, False, True))]
+FEATURES = [
+    [
+        call("record", result, ttl_s=seconds),
+        call("record_new", st.lists(result, max_size=3), ttl_s=seconds),
+        call("result", task),
+        call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
+        call("cancelled"),
+        call("begin", start, ttl_s=seconds),
+        call("release_start", start),
+    ],
+    *(
+        [
+            call("flows.add", head, one(nodes, nodes[:1], nodes[1:]), seconds),
+            call("flows.take", flow, count, seconds),
+            call("flows.confirm", flow, one([1], [2, 3], [])),
+            call("flows.close", one("other.flow", "another.flow", FLOW), seconds),
+            call("flows.due", count),
+            call("flows.state", flow),
+            call("flows.results", flow, one(-1, 0, 1), small),
+            call("flows.steps", flow, one(1, 2)),
+            call("record", results(step, "succeeded", "failed")),
+            call("record_new", st.lists(results(step, "succeeded"), max_size=2)),
+            call("cancel", results(step | flow, "cancelled")),
+        ]
+        for nodes in (CHAIN, GATHER)
+    ),
+    [
+        call("claim", name, task, ttl_s=seconds),
+        call("confirm", name, task, ttl_s=seconds),
+        call("steps.put", task, name, one("1", '"é"'), seconds),
+        call("steps.get", task, name),
+        call("steps.expire", task, seconds | one(0)),
+        call("notify", name, name),
+        call("check_writable"),
+        call("read_clock"),
+    ],
+    [
+        call("acquire", one("lease"), name, seconds),
+        call("renew", lease),
+        call("release", lease),
+        call("holder", one("lease")),
+        call("join", one(CLUSTER_MEMBERS), name),
+        call("leave", one(CLUSTER_MEMBERS), name),
+        call("members", one(CLUSTER_MEMBERS)),
+        call("expire_members", lease, small),
+        call("writer.broker_beat", name, seconds),
+        call("writer.write", heartbeat, seconds),
+        call("writer.withdraw", heartbeat),
+        call("beats"),
+    ],
+    [call("limits.acquire", permit), call("limits.renew", permit), call("limits.release", permit, one(0, 0.3, 1e-7))],
+    [
+        call("letters.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
+        call("letters.position"),
+        call("letters.mark", update),
+        call("letters.get", task),
+        call("letters.scan", count),
+        call("letters.sweep", date),
+    ],
+    [
+        call("schedules.swap", schedule_id, one("", "a"), st.builds(stored, schedule_id, name, seconds) | st.none()),
+        call("schedules.get", schedule_id),
+        call("schedules.upcoming", one("s"), seconds.map(lambda at: stored("", "", at).wake.timestamp()), count),
+        call("schedules.ids", one("", "s/a"), count),
+        call("history.append", one(b"", b"\x00\xff", b"x" * 300)),
+        call("history.limit", seconds, one(10_000, 700, 0)),
+        call("history.read", one(0, Mirror.START_S * 10**6)),
+    ],
+]
+
+
+async def perform(store: Store, calls) -> None:
+    store.writer = store.beat_writer()
+    for method, args, kwargs in calls:
+        with suppress(LeaseLost, StoreUnavailable):
+            returned = attrgetter(method)(store)(*args, **kwargs)
+            if inspect.isasyncgen(returned):
+                _ = [each async for each in returned]
+            elif inspect.isawaitable(returned):
+                await returned
+
+
+def test_operations_match_redis_and_exercise_every_script(mirror):
+    for feature in FEATURES:
+
+        @search
+        @given(sequences([strategy for _, strategy in feature + FAULTS]))
+        def compare(calls):
+            with mirror.comparing():
+                asyncio.run(perform(Store(mirror), calls))
+
+        compare()
+    unexercised = [
+        f"{path}.{name}"
+        for path, module in list(sys.modules.items())
+        if path.startswith("fogactors.")
+        for name, script in vars(module).items()
+        if isinstance(script, LuaScript) and script.sha.encode() not in mirror.succeeded
+    ]
+    assert unexercised == []
+
+
+def test_every_operation_has_a_strategy(mirror):
+    store = Store(mirror)
+    parts = {"": store} | {f"{name}.": part for name, part in vars(store).items() if isinstance(part, Operations)}
+    methods = {
+        prefix + name
+        for prefix, part in parts.items()
+        for name, _ in inspect.getmembers(part, inspect.ismethod)
+        if not name.startswith("_")
+    }
+    covered = {method for feature in FEATURES for method, _ in feature}
+    assert methods - covered == {"open", "close", "listen", "beat_writer"}
+
+
+# -- Commands. In a template, each lowercase word stands for one of the values in `WORDS`.
+
+WORDS = {
+    "key": one("k", "k", "k", "other"),
+    "text": one("a", "b", "1", "", "é\0"),
+    "integer": one("1", "-2", "0", "1.5", "01", str(2**63 - 1), str(2**63)),
+    "rank": one("0", "-1", "1", "2", "-2", "-9", "9"),
+    "count": one("1", "2", "0", "-1"),
+    "ms": one("5000", "1000", "500", "0", "-1"),
+    "score": one("1", "2", "0.1", "-3", "inf", "-inf", "1e30", "1798202037371348", "1x"),
+    "bound": one("-inf", "+inf", "1", "(1", "2", "(2", "(inf", "(-inf", "x"),
+    "lex": one("-", "+", "[a", "(a", "[b", "(b", "(", "x"),
+    "condition": one("NX", "XX"),
+    "comparison": one("LT", "GT"),
+    "id": one("1-0", "1-1", "2", "3-0", "4-0"),
+    "pattern": one("*", "k*", "?the[r]"),
+}
+GENERIC = ["DEL key key", "PEXPIRE key ms", "SET other text", "SLEEP"]
+TEMPLATES = [
+    ["SET key text", "SET key text condition PX ms", "SET key text EX count", "SET key integer KEEPTTL", "GET key",
+     "MGET key key", "INCR key", "EXISTS key key", "PTTL key", "TTL key", "UNLINK key", "SADD key text"],
+    ["HSET key text text text integer", "HSETNX key text text", "HINCRBY key text integer", "HDEL key text text",
+     "HGET key text", "HMGET key text text", "HGETALL key", "HEXISTS key text", "HLEN key"],
+    ["SADD key text text", "SREM key text text", "SMEMBERS key", "SISMEMBER key text", "SCARD key", "TYPE key",
+     "KEYS pattern", "SCAN 0 MATCH pattern COUNT 1000"],
+    ["ZADD key score text score text", "ZADD key condition score text", "ZADD key comparison score text",
+     "ZADD key condition comparison score text", "ZREM key text", "ZPOPMIN key", "ZPOPMIN key count", "ZCARD key",
+     "ZSCORE key text", "ZRANK key text", "ZSCAN key 0 COUNT 100"],
+    ["ZADD key 1 text 2 text score text", "ZRANGE key rank rank WITHSCORES", "ZRANGE key bound bound BYSCORE",
+     "ZRANGE key bound bound BYSCORE LIMIT count count", "ZCOUNT key bound bound", "ZREMRANGEBYRANK key rank rank",
+     "ZREMRANGEBYSCORE key bound bound"],
+    ["ZADD key 0 text 0 text", "ZRANGE key lex lex BYLEX", "ZRANGE key lex lex BYLEX LIMIT count count"],
+    ["RPUSH key text text", "LPOP key", "LLEN key", "LINDEX key rank", "LRANGE key rank rank"],
+    ["XADD key id text text", "XLEN key", "XRANGE key id id", "XRANGE key (1-0 + COUNT 1", "XTRIM key MINID id",
+     "XTRIM key MAXLEN count"],
+]  # fmt: skip
+
+
+def test_commands_match_redis(mirror):
+    for templates in TEMPLATES:
+        words = [[WORDS.get(word, st.just(word)) for word in each.split()] for each in templates + GENERIC]
+
+        @search
+        @given(sequences([st.tuples(*each) for each in words]))
+        def compare(commands):
+            with mirror.comparing():
+                for command in commands:
+                    with suppress(StoreUnavailable):
+                        mirror.advance(0.75) if command == ("SLEEP",) else mirror.execute(*command)
+
+        compare()
+    assert COMMANDS.keys() - mirror.succeeded == set()
