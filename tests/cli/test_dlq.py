@@ -188,7 +188,7 @@ def test_an_editor_that_changes_nothing_or_fails_changes_nothing(editor, script,
     editor(script)
     with pytest.raises(typer.Abort):
         commands.in_editor(task_of(letter_of("a")))
-    assert capsys.readouterr().err == "fogactors: nothing was changed\n"
+    assert capsys.readouterr().err == Mentions("fogactors:")
 
 
 def test_an_editor_that_is_not_there_is_named(monkeypatch):

@@ -216,7 +216,7 @@ def test_the_broker_does_not_wait_for_the_resources_of_a_service(here: Path):
     for name in ("mark", "shut"):
         (here / name).touch()
     with running("up", "shop:shop", "--no-live", "--memory", until="up is up") as process:
-        wait_line(process, "cannot open resource mark")
+        wait_line(process, "resource mark")
         assert "dlq-reaper" in fog("ping")
         (here / "shut").unlink()
         wait_line(process, "worker-shop is up")
@@ -270,7 +270,7 @@ def data(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_results_survive_a_restart(data: Path):
-    with running("up", "--no-live", "-i", "jobs", until=f"its data is in {data}") as process:
+    with running("up", "--no-live", "-i", "jobs", until=str(data)) as process:
         wait_line(process, "up is up")
         result = json.loads(fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs", "--json"))
     with running("up", "--no-live", until="up is up"):

@@ -28,7 +28,7 @@ async def test_ask_returns_the_answer_or_raises_a_remote_error(tree, script):
     async with tree:
         await tree.grow(script.child("a"))
         assert await tree["a"].ask({"n": 1}) == {"n": 1}
-        with pytest.raises(RemoteError, match=r"^ValueError: no good$") as raised:
+        with raises(RemoteError, type="ValueError", detail="no good") as raised:
             await tree["a"].ask(Crash(ValueError("no good")))
         assert (raised.value.type, raised.value.detail) == ("ValueError", "no good")
 

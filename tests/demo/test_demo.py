@@ -132,7 +132,7 @@ def test_unparsable_source_is_a_result(fogactors, folder):
     (folder / "bad.py").write_bytes(b"# coding: no-such-codec\n")
     code, stdout, stderr = fogactors("demo", folder)
     assert code == 0
-    assert "1 source file is not valid Python:\n  bad.py: unknown encoding: no-such-codec\n" in stdout
+    assert stdout == Mentions("bad.py", "unknown encoding: no-such-codec")
     assert "12 succeeded, 0 failed, 0 lost" in stdout
     assert "bad.py" not in stderr
 

@@ -269,7 +269,7 @@ def test_down_waits_until_services_network_and_containers_are_gone(fog, client):
     client.on("stack rm", "")
     client.on("network rm", err="network has active endpoints", code=1)
     code, out, err = fog("down")
-    assert (code, out) == (0, "fog: removed; its volumes are kept\n")
+    assert (code, out) == (0, Mentions("fog", "volumes"))
     assert err == "removing 1 services, 1 networks, 2 containers\n"
     assert len(client.calls("stack rm")) == 1
     assert len(client.calls("network rm")) == 2

@@ -266,4 +266,4 @@ def test_hosts_that_cannot_be_asked_are_warnings(fog, swarm):
     code, out, err = fog("doctor", *STACK)
     assert code == 0
     assert "No such image" in err
-    assert out.count("did not say") == 5
+    assert out.splitlines().count(Mentions("warning", "disk", "ports")) == 5

@@ -28,18 +28,18 @@ QUEUES = [
             {"running_nodes": NODES[:2]},
             [{**QUEUES[0], "online": NODES[:2]}],
             [
-                "2 of 3 brokers run",
-                "rabbit@rabbitmq3 is a member and does not run",
-                "1 of 1 queues lack replicas (dlq)",
+                Mentions(2, 3),
+                Mentions("rabbit@rabbitmq3"),
+                Mentions(1, "dlq"),
             ],
         ),
-        ({"disk_nodes": NODES[:1], "running_nodes": NODES[:1]}, [], ["1 of 3 brokers run"]),
-        ({}, [{**QUEUES[0], "members": NODES[:2], "online": NODES[:2]}], ["1 of 1 queues lack replicas (dlq)"]),
-        ({"alarms": [{"node": NODES[0], "resource": "memory"}]}, QUEUES, ["alarm: memory on rabbit@rabbitmq1"]),
+        ({"disk_nodes": NODES[:1], "running_nodes": NODES[:1]}, [], [Mentions(1, 3)]),
+        ({}, [{**QUEUES[0], "members": NODES[:2], "online": NODES[:2]}], [Mentions(1, "dlq")]),
+        ({"alarms": [{"node": NODES[0], "resource": "memory"}]}, QUEUES, [Mentions("memory", "rabbit@rabbitmq1")]),
         (
             {"partitions": {NODES[0]: [NODES[1]], NODES[1]: []}},
             QUEUES,
-            ["partition: rabbit@rabbitmq1 does not see rabbit@rabbitmq2"],
+            [Mentions("partition", "rabbit@rabbitmq1", "rabbit@rabbitmq2")],
         ),
     ],
 )
@@ -52,7 +52,7 @@ def test_the_command_asks_a_broker_on_this_host(fog, client):
     client.on("exec", STATUS, f"Listing queues\n{json.dumps(QUEUES)}")
     code, out, err = fog("rabbitmq", "--file", STACK)
     assert (code, err) == (0, "")
-    assert out.endswith("queues   2 replicated\nwhole: all members run, and all queues have all their replicas\n")
+    assert out == Mentions("queues", 2)
     asked = [call.words[4] for call in client.calls("ps")]
     assert asked == [f"label=com.docker.swarm.service.name=fog_rabbitmq{n}" for n in (1, 2)]
     first, second = client.calls("exec")

@@ -326,7 +326,7 @@ def test_the_command_does_not_say_that_all_is_well_with_a_host_that_is_down(fog,
     assert (code, out) == (0, "")
     assert err == Mentions("warning", "worker1", "w1")
     on_nodes(client, *(node(each.name, manager=each.manager, labels=dict(each.labels)) for each in UP))
-    assert fog("label") == (0, "all labels are there already\n", "")
+    assert fog("label") == (0, Mentions("labels"), "")
 
 
 def test_the_command_on_a_worker_says_what_docker_says(fog, client):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from fogactors.errors import ConfigError
 from swarm.docker import Docker
 from swarm.env import PASSWORDS, generated, read_env, values_of
@@ -32,7 +30,7 @@ def test_names_follow_the_content_and_hide_it():
 
 
 def test_what_is_missing_is_named():
-    with pytest.raises(ConfigError, match=r"^REDIS_PASS, FOG_REAPER_PASS missing; `make secrets` adds"):
+    with raises(ConfigError, "REDIS_PASS", "FOG_REAPER_PASS", "make secrets"):
         of_values("fog", {k: v for k, v in VALUES.items() if k not in ("REDIS_PASS", "FOG_REAPER_PASS")})
 
 

@@ -135,7 +135,7 @@ def test_the_others_are_asked_when_the_broker_of_this_host_is_the_one(fog, clien
     assert code == 0, err
     deployed = [each for each in order(client) if each != "?"]
     assert deployed == ["rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", *TIERS, "all"]
-    assert err.startswith("rabbitmq1 does not run, so it is the first\nrabbitmq1 (1 of 3)\n")
+    assert err.splitlines()[:2] == [Mentions("rabbitmq1"), Mentions("rabbitmq1", 1, 3)]
 
 
 def test_brokers_that_do_not_answer_are_not_stopped(fog, client, running):

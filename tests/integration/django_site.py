@@ -135,9 +135,9 @@ class Tasks(SimpleTestCase):
             charge.enqueue(object(), cents=1)
 
     def test_arguments_that_would_change_are_rejected(self):
-        with self.assertRaisesMessage(TypeError, "args[0]: int keys would arrive as str"):
+        with self.assertRaisesRegex(TypeError, r"args\[0\].*\bint\b"):
             charge.enqueue({7: "order"}, cents=1)
-        with self.assertRaisesMessage(TypeError, "kwargs['order']: bytes would arrive as str"):
+        with self.assertRaisesRegex(TypeError, r"kwargs\['order'\].*\bbytes\b"):
             charge.enqueue(order=b"7", cents=1)
 
     def test_arguments_are_checked_against_the_signature(self):

@@ -209,7 +209,7 @@ async def test_what_was_submitted_can_be_cancelled_and_an_executor_paused_and_dr
     assert (await fog.run("where", sent.out.strip(), **submitter)).out.split()[1] == "running"
     assert (await fog.run("cancel", sent.out.strip(), **submitter)).code == 0
     refused = await fog.run("pause", **submitter)
-    assert (refused.code, "may not give this command" in " ".join(refused.said)) == (2, True), refused
+    assert (refused.code, " ".join(refused.said) == Mentions("pause", "operator")) == (2, True), refused
     for command in ("pause", "resume"):
         assert (await fog.run(command, **operator)).code == 0
     assert (await fog.run("tree", "--live", **operator)).code == 0

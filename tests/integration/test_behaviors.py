@@ -28,6 +28,7 @@ from fogactors.wire.topology import DLQ
 from tests.integration import worker_tasks as tasks
 from tests.integration.fog import Services, apply_topology, connected, submitting
 from tests.integration.own import running, through
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
@@ -142,7 +143,7 @@ async def test_a_submit_without_a_broker_ends_in_time_every_time_and_leaves_noth
                     await system.submitter.submit(tasks.nap, 0)
                 took.append(time.monotonic() - began)
                 # What is on its way when the kernel gives up a silent broker is told so at once, not at its deadline.
-                if took[-1] < 1.99 and "the connection was lost" not in str(caught.value):
+                if took[-1] < 1.99 and str(caught.value) != Mentions("connection", "lost"):
                     early.append(str(caught.value))
                 unsent.append(caught.value.unsent)
 

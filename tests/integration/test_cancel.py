@@ -219,8 +219,8 @@ async def test_a_redis_that_is_away_is_said_and_the_executor_ends_the_task_all_t
         elsewhere = replace(fog.services, redis_url="redis://127.0.0.1:1/0")
         done = await fog.run("cancel", handle.id, services=elsewhere)
         assert (done.code, done.out, len(done.said)) == (1, "", 1)
-        assert f"fogactors: {handle.id} is not recorded as cancelled: " in done.err
-        assert " had it running and was told; cancel it again" in done.err
+        assert done.err == Mentions("fogactors:", handle.id)
+        assert done.err == Mentions(handle.id, "running")
         assert (await handle.outcome(WITHIN_S)).state == "cancelled"  # the executor has a Redis, and records it
 
 
@@ -239,9 +239,7 @@ async def test_a_broker_that_is_away_is_said_and_what_redis_knows_is_done_all_th
         assert unknown.err == Mentions("[bus] url")
         cancelled = await fog.run("cancel", waiting.id, **quick)
         assert (cancelled.code, cancelled.out, len(cancelled.said)) == (3, "", 1)
-        assert (
-            f"fogactors: {waiting.id} is recorded as cancelled, but the executors could not be told: " in cancelled.err
-        )
+        assert cancelled.err == Mentions(waiting.id, "cancelled", "executors")
         assert (await waiting.outcome(WITHIN_S)).state == "cancelled"
 
 

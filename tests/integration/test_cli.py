@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -102,7 +101,7 @@ async def test_nobody_who_runs_it_is_a_timeout(fog):
     done = await fog.submit("heavy", "value=1", "--tier", "heavy", "--timeout", "1")
     assert done.code == 1
     assert len(done.said) == 1
-    assert "no result of" in done.err
+    assert done.err == Mentions("result", "1 s")
     await fog.executor("heavy")  # it waited in its queue all the while
     async with connected(fog.services) as bus:
         await eventually(lambda: depth(bus, "tasks.normal.heavy", 0), "somebody who takes it")
@@ -204,7 +203,7 @@ GREETINGS = {
 def test_a_port_where_nobody_speaks_amqp(command, services, greeting):
     with speaker(greeting) as port:
         line = refused(command, replace(services, amqp_url=f"amqp://a:b@127.0.0.1:{port}/x"))
-    assert re.search(rf"127.0.0.1:{port} does not speak (plain )?AMQP 0-9-1", line)
+    assert line == Mentions(f"127.0.0.1:{port}", "AMQP 0-9-1")
 
 
 def test_nobody_there_is_waited_for_and_exit_3(command, services):

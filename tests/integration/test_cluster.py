@@ -22,6 +22,7 @@ from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import Node
 from tests.integration.brokers import Brokers
 from tests.integration.page import free_port
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
@@ -233,7 +234,7 @@ async def test_cluster_recover_goes_on_with_the_last_node_that_has_data(brokers)
         node.kill9()
         node.wipe()
 
-    assert "may come back" in await survivor.command("cluster", "recover", "--yes", code=1)
+    assert await survivor.command("cluster", "recover", "--yes", code=1) == Mentions("majority")
     for node in lost:
         node.start()
 

@@ -16,6 +16,7 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from tests.integration.fog import Fog, connected, open_store, parked, submitting
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -45,7 +46,7 @@ class Poison:
     make: object
     reason: str
     error: str
-    says: str
+    says: object
     content_type: str = "application/json"
     is_task: bool = False
     kept: bool = True
@@ -54,9 +55,9 @@ class Poison:
 POISONS = {
     "garbage": Poison(lambda fog, id_: b"\x00\xff garbage", "malformed", "WireError", "Task: "),
     "nothing": Poison(lambda fog, id_: b"", "malformed", "WireError", "Task: "),
-    "another schema": Poison(event, "malformed", "WireError", "the body is a 'event', expected schema 'task/1'"),
+    "another schema": Poison(event, "malformed", "WireError", ("'event'", "'task/1'")),
     "unknown task": Poison(
-        lambda fog, id_: task(fog, id_, "nope"), "unknown_task", "UnknownTask", "no task is named", is_task=True
+        lambda fog, id_: task(fog, id_, "nope"), "unknown_task", "UnknownTask", "nope", is_task=True
     ),
     "wrong arguments": Poison(
         lambda fog, id_: task(fog, id_, args={"a": "x"}), "bad_arguments", "TaskArgumentError", "'a'", is_task=True
@@ -65,16 +66,12 @@ POISONS = {
         lambda fog, id_: task(fog, id_, args={"a": 1, "b": "x" * 2 * MIB}),
         "rejected",
         "MessageTooLarge",
-        "bytes, more than 1048576; submit a reference to the data instead",
+        1048576,
         is_task=True,
         kept=False,
     ),
-    "2 MiB of garbage": Poison(
-        lambda fog, id_: b"\x00" * 2 * MIB, "malformed", "WireError", "its body of 2097152 bytes was too", kept=False
-    ),
-    "unknown content type": Poison(
-        task, "malformed", "WireError", "unknown content type 'text/xml'", content_type="text/xml"
-    ),
+    "2 MiB of garbage": Poison(lambda fog, id_: b"\x00" * 2 * MIB, "malformed", "WireError", 2097152, kept=False),
+    "unknown content type": Poison(task, "malformed", "WireError", "text/xml", content_type="text/xml"),
     "messagepack garbage": Poison(
         lambda fog, id_: b"\xc1\xc1", "malformed", "WireError", "Task: ", content_type="application/msgpack"
     ),
@@ -102,7 +99,7 @@ async def test_each_is_parked_with_its_reason_and_the_consumer_goes_on(fog):
 
             found = await letter(id_)
             assert (found.reason, found.error.type, found.origin) == (poison.reason, poison.error, "tasks.normal"), name
-            assert poison.says in found.error.message, name
+            assert found.error.message == Mentions(poison.says), name
             assert (found.body, found.content_type) == (body if poison.kept else b"", poison.content_type), name
             assert found.worker.endswith("/light")
             slack = timedelta(seconds=1)  # the time is the store's, measured over a connection

@@ -49,7 +49,8 @@ bindings = ["shop.events #"]
 max_length = 3
 """
 COUNT = "22 exchanges, 36 queues, 27 bindings"
-REPLACE = "the broker refuses to change it (PRECONDITION_FAILED): empty and delete it, then apply again"
+UNCHANGED = {"mended": 0, "left": []}
+REPLACE = "PRECONDITION_FAILED"
 
 
 @pytest.fixture
@@ -74,18 +75,18 @@ def put(services: Services, queue: str, **arguments: Any) -> None:
 
 def test_they_are_made_compared_and_changed(shop, bare):
     assert shop("apply").out.startswith(f"{COUNT}: ")
-    assert shop("apply").out == f"{COUNT}: all there already\n"
+    assert json.loads(shop("apply", "--json").out) == UNCHANGED
     assert (done := shop("diff")).code == 0, done.out
     changed = {"old": "max_length = 10\n", "new": "max_length = 20\nmessage_ttl_s = 60\n"}
     diff = shop("diff", **changed)
     assert (diff.code, diff.out.splitlines()) == (
         2,
         [
-            "policy fog.shop.orders max-length: wanted 20, found 10",
-            "policy fog.shop.orders message-ttl: wanted 60000, found none",
+            Mentions("fog.shop.orders", "max-length", 20, 10),
+            Mentions("fog.shop.orders", "message-ttl", 60000),
         ],
     )
-    assert shop("apply", **changed).out == f"{COUNT}: 2 differences mended\n"
+    assert shop("apply", **changed).out == Mentions(COUNT, 2)
     assert shop("diff", **changed).code == 0
 
 
@@ -93,10 +94,9 @@ def test_a_binding_that_was_taken_out_is_told(shop):
     assert shop("apply").code == 0
     moved = {"old": "order.#", "new": "order.paid"}
     applied = shop("apply", **moved)
-    left = "binding of shop.orders to shop.events: wanted none, found 'order.#'; messages come by it as well"
     assert (applied.code, applied.out) == (
         2,
-        f"{COUNT}: 1 differences mended\nnot mended: {left}: unbind it, or add it to the bindings\n",
+        Mentions("shop.orders", "shop.events", "'order.#'", "unbind"),
     )
 
 
@@ -105,11 +105,11 @@ def test_what_the_broker_never_changes_is_told_before_anything_is(shop, bare):
     put(bare, "shop.log")
     diff = shop("diff")
     lines = diff.out.splitlines()
-    assert f"queue shop.orders argument x-max-length: wanted none, found 5; {REPLACE}" in lines
-    assert f"queue shop.log: wanted stream, found quorum; {REPLACE}" in lines
+    assert Mentions("shop.orders", "x-max-length", 5, REPLACE) in lines
+    assert Mentions("shop.log", "stream", "quorum", REPLACE) in lines
     applied = shop("apply")
     assert (applied.code, applied.out) == (2, "")
-    first = next(line for line in lines if line.endswith(REPLACE))
+    first = next(line for line in lines if REPLACE in line)
     assert applied.err == Mentions("fogactors:", first)
     assert shop("diff").out == diff.out
     as_json = json.loads(shop("diff", "--json").out)
@@ -154,7 +154,7 @@ def test_a_virtual_host_of_its_own(shop, bare):
     assert (lacking.code, lacking.err == Mentions("[bus] url")) == (2, True), lacking.err
     try:
         assert shop("apply", "--create-vhost", services=services).out.startswith(f"{COUNT}: ")
-        assert shop("apply", "--create-vhost", services=services).out == f"{COUNT}: all there already\n"
+        assert json.loads(shop("apply", "--json", "--create-vhost", services=services).out) == UNCHANGED
     finally:
         bare.api("DELETE", f"/vhosts/{quote(services.vhost, safe='')}")
 

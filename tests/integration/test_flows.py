@@ -10,6 +10,7 @@ from fogactors import FlowHandle, chain, gather
 from fogactors.errors import TaskFailed
 from tests.integration.fog import Fog
 from tests.integration.test_up_killed import begin, kill
+from tests.support.errors import raises
 from tests.support.polling import eventually
 from tests.tasks.flows.shop import fail, poison, report, shop, slowly, times, total, write_total
 
@@ -48,7 +49,7 @@ async def test_errors_are_handed_on_and_a_poisoned_step_ends_its_flow(fog: Fog):
         nested = await chain(times.call(1), gather(members, into=report, errors="return")).submit()
         poisoned = await gather([times.call(1), poison], into=total).submit()
         assert await nested.result(60) == ["8", "ValueError"]
-        with pytest.raises(TaskFailed, match="WorkerLost"):
+        with raises(TaskFailed, type="WorkerLost"):
             await poisoned.result(60)
 
 

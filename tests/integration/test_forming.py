@@ -10,6 +10,7 @@ import pytest
 from tests.integration.broker_node import Node
 from tests.integration.brokers import Brokers
 from tests.services.releases import RABBITMQ
+from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
@@ -29,7 +30,7 @@ async def test_no_second_cluster_forms_when_the_first_node_crashes(blank):
 
     # Its broker looks for the first one for 98 s, then begins a cluster of its own, which its sentinel must end.
     def alone() -> bool:
-        return any("did not find the cluster" in row["error"] for row in joiner.events("ActorExited"))
+        return any(row["error"] == Mentions("NotFormed", "join") for row in joiner.events("ActorExited"))
 
     await eventually(alone, "its broker is alone", 150)
     first.start()

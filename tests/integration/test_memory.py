@@ -12,7 +12,7 @@ import pytest
 from fogactors.errors import TaskFailed, WorkerLost
 from tests.integration import memory_tasks as tasks
 from tests.integration.fog import parked, submitting
-from tests.support.errors import Mentions
+from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -77,7 +77,7 @@ async def test_a_task_over_its_memory_limit_is_killed_during_the_run(fog, tmp_pa
         assert f"task {tasks.greed.name} took " in result.error.message
         assert result.error.message == Mentions(200)
         assert (result.finished - result.started).total_seconds() < tasks.GREED_S / 2
-        with pytest.raises(TaskFailed, match="MemoryLimitExceeded"):
+        with raises(TaskFailed, type="MemoryLimitExceeded"):
             await handle.result(1)
         found = await letter(handle.id)
         assert (found.reason, found.origin) == ("memory_limit", "tasks.normal.heavy")

@@ -181,7 +181,7 @@ async def test_a_worker_waits_for_its_resources_and_then_serves_tasks_events_and
     async with code.service:
         handle = await code.double.submit(21)
         worker = app.start_worker()
-        await worker.line("cannot open resource factor: FileNotFoundError")
+        await worker.line("factor: FileNotFoundError")
         assert (await handle.status()).state == "queued or unknown"
         (fog.folder / "factor.txt").write_text("1.5")
         await worker.line(" is up ")

@@ -71,5 +71,5 @@ async def test_what_is_different_is_not_waited_for(services):
     asked = settings(services, 10 * DEADLINE_S)
     wanted = topology_of(asked)
     other = replace(wanted.exchanges[0], type="headers")
-    with anyio.fail_after(DEADLINE_S), pytest.raises(TopologyMismatch, match="another topology"):
+    with anyio.fail_after(DEADLINE_S), raises(TopologyMismatch, "fogactors topology diff"):
         await wait_for_servers(asked, replace(wanted, exchanges=(other, *wanted.exchanges[1:])))

@@ -350,7 +350,7 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
         with raises(ConfigError, 2000):
             await bus.subscribe(f"{s}.#", got.hear, group="a", timeout=200)
         await bus.subscribe(f"{s}.#", got.hear, group="a")
-        with pytest.raises(SpecError, match="reads events"):
+        with raises(SpecError, code="duplicate"):
             await bus.subscribe(f"{s}.#", got.hear, group="a")
 
 

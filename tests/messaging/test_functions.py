@@ -243,7 +243,7 @@ async def test_a_handler_decorator_without_a_type_is_refused():
         with raises(ConfigError, code="invalid_name"):
             await bus.subscribe(wrong, paid)
     async with fog(registry=Registry()) as system:
-        with pytest.raises(ConfigError, match="put @task above"):
+        with raises(ConfigError, "@task"):
             await system.submit(wrong)
 
 

@@ -246,7 +246,7 @@ async def test_the_servers_exception_arrives_with_its_type_and_text(open_backend
 
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, fail) as server:
         recorder = EventRecorder(server.session.events)
-        with pytest.raises(RemoteError, match="LookupError: nothing at 7") as caught:
+        with raises(RemoteError, type="LookupError", detail="nothing at 7") as caught:
             await client.call(server.service, 7)
         assert (caught.value.type, caught.value.detail) == ("LookupError", "nothing at 7")
         await recorder.wait_for(RequestFailed, service=server.service)
@@ -299,7 +299,7 @@ async def test_every_failure_of_a_handler_reaches_its_caller_and_the_server_runs
             with pytest.raises(RemoteError) as caught:
                 await client.call(server.service, request)
             assert (caught.value.type, caught.value.detail) == (kind, text)
-        with pytest.raises(RemoteError, match="SystemExit: 3"):
+        with raises(RemoteError, type="SystemExit", detail="3"):
             await client.call(threaded.service, "exit")
         assert await client.call(server.service, "fine") == "fine"
         assert await client.call(threaded.service, "fine") == "fine"

@@ -517,12 +517,12 @@ async def test_invalid_arguments_are_refused_at_once(open_backend: OpenBackend):
         with raises(ConfigError, 1740):
             queue.register_handler("t", _echo, time_limit=1800)
         queue.register_handler("t", _echo)
-        with pytest.raises(ConfigError, match="already"):
+        with raises(ConfigError, code="duplicate"):
             queue.register_handler("t", _echo)
         with pytest.raises(ConfigError, match="concurrency"):
             await queue.start(concurrency=2, prefetch=1)
         await queue.start()
-        with pytest.raises(SpecError, match="already"):
+        with raises(SpecError, code="duplicate"):
             await queue.start()
         await queue.stop()
         await queue.stop()  # it does not work any more

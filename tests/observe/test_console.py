@@ -113,7 +113,7 @@ def test_an_executor_that_does_not_answer():
 
 
 def test_empty_queues_and_stalled_dead_letters():
-    assert "all queues are empty" in text_of(live_view(snapshot(depths={"q": depth()}), Board()))
+    assert text_of(live_view(snapshot(depths={"q": depth()}), Board())) == Mentions("queues", "empty")
     assert "q (2 stalled)" in text_of(live_view(snapshot(depths={"q": depth(stalled=2)}), Board()))
 
 

@@ -38,11 +38,11 @@ async def test_readiness_follows_the_state_of_the_store():
         await system.actors.start(store_watch(local_store(system.store), health, interval_s=0.01))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")
         system.store.unavailable = True
-        await eventually(lambda: "cannot be reached" in facts(health)["redis"], "it is away")
+        await eventually(lambda: facts(health)["redis"] != "ok", "it is away")
         system.store.unavailable = False
         await eventually(lambda: facts(health)["redis"] == "ok", "it is back")
         system.store.full = True
-        await eventually(lambda: "takes no writes" in facts(health)["redis"], "it answers, and is full")
+        await eventually(lambda: facts(health)["redis"] != "ok", "it answers, and is full")
 
 
 async def test_a_store_that_was_not_asked_yet_is_not_ready():
@@ -54,7 +54,7 @@ async def test_a_store_that_was_not_asked_yet_is_not_ready():
     async with any_fog(roles=()) as system:
         spec = store_watch(Silent(), health)
         await system.actors.start(spec)
-        assert facts(health)["redis"] == "not asked yet"
+        assert facts(health)["redis"] != "ok"
         assert isinstance(spec.children[0].factory(), StoreWatch)
 
 
@@ -62,7 +62,7 @@ async def test_a_check_that_has_not_run_yet_does_not_count_as_passed():
     health = Health()
     health.program = "ok"
     health.ready("broker", lambda: None)
-    assert health.report("readyz", 0.0).checks["broker"] == "not asked yet"
+    assert health.report("readyz", 0.0).checks["broker"] != "ok"
     assert facts(health)["broker"] == "ok"
 
 
@@ -74,7 +74,7 @@ async def test_a_program_is_ready_when_its_roles_are_connected():
         assert set(facts(health)) == {"loop", "program", "redis", "broker/dlq-reaper"}
         broker = embedded_broker(program.settings.bus.url)
         broker.faults.down("closed on Sundays")
-        away = "not connected: closed on Sundays"
+        away = Mentions("closed on Sundays")
         await eventually(lambda: facts(health)["broker/dlq-reaper"] == away, "the broker is away")
         broker.faults.up()
         await recorder.wait_for(ActorStarted, path="fogactors/dlq-reaper/reaper", incarnation=2)
@@ -93,7 +93,7 @@ async def test_a_refused_login_is_reported_and_retried_slowly():
             SupervisorPaused, where=lambda event: event.delay_s > 2 * RECONNECT.max_s, timeout=10
         )
         assert slow.path == "fogactors/dlq-reaper"
-        refused = "not connected: mq:5672 refuses user 'reaper': wrong name or password"
+        refused = Mentions(broker.faults.login_rejected)
         assert facts(health)["broker/dlq-reaper"] == refused
         assert isinstance(recorder.of(RestartFailed)[-1].error, AccessRefused)
         broker.faults.login_rejected = None

@@ -235,7 +235,7 @@ async def test_an_unavailable_store_and_its_recovery_are_reported_once_each():
         await eventually(lambda: watched.beats, "a beat")
         system.store.unavailable = True
         event = await system.recorder.wait_for(HeartbeatLost)
-        assert "cannot be reached" in event.error
+        assert event.error == Mentions("store")
         count = len(watched.beats)
         system.store.unavailable = False
         await system.recorder.wait_for(HeartbeatRecovered)

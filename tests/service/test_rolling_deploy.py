@@ -190,8 +190,8 @@ async def test_event_waits_for_a_matching_handler():
     assert (event.data, event.attempt) == ("ann", 1)
 
 
-@pytest.mark.parametrize(("group", "prefix"), [("mail", "no worker accepted it for 60 min; "), (None, "")])
-async def test_unmatched_event_waits_only_in_a_group(group, prefix):
+@pytest.mark.parametrize(("group", "waits"), [("mail", True), (None, False)])
+async def test_unmatched_event_waits_only_in_a_group(group, waits):
     async with fog() as system:
         bus, recorder = recorded_bus(system)
         async with bus:
@@ -199,7 +199,8 @@ async def test_unmatched_event_waits_only_in_a_group(group, prefix):
             await bus.publish("user.joined", "ann")
             await recorder.wait_for(EventDeadLettered, timeout=30)
     (letter,) = recorder.of(EventDeadLettered)
-    assert letter.error.startswith(f"WireError: {prefix}event user.joined")
+    assert letter.error == Mentions("WireError", "user.joined")
+    assert (letter.error == Mentions("60 min")) is waits
     assert letter.error.endswith("Expected `int`, got `str`")
 
 

@@ -208,7 +208,7 @@ async def test_queued_tasks_are_reported_at_exit(caplog: pytest.LogCaptureFixtur
 
     async with slow:
         await slow.submit_many(wait.call() for _ in range(20))
-    assert re.search(r"service slow has unfinished work that is lost .*: task wait \(\d+\)", caplog.text)
+    assert re.search(r"\bslow\b.*\bwait \(\d+\)", caplog.text)
 
 
 async def test_delayed_tasks_are_reported_at_exit_unless_cancelled(caplog: pytest.LogCaptureFixture):

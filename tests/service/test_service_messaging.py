@@ -99,7 +99,7 @@ async def test_a_call_is_answered_by_a_worker():
 
 async def test_what_a_called_function_raises_is_the_callers_error():
     async with shop:
-        with pytest.raises(RemoteError, match="KeyError: 'wood'"):
+        with raises(RemoteError, type="KeyError", detail="'wood'"):
             await estimate.call(100, "wood")
 
 

@@ -167,7 +167,7 @@ async def test_cancelling_an_ended_replay_keeps_its_result():
     async with alone() as it:
         await it.replay()
         await it.record("succeeded", generation=1)
-        assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == "it had already succeeded"
+        assert (await it.tracker.cancel("a-1", wait_s=0.01)).note == Mentions("succeeded")
         assert await it.store_client.cancelled() == {}
 
 

@@ -13,7 +13,7 @@ from fogactors import Context, Handle, Service, gather
 from fogactors.errors import TaskFailed
 from fogactors.tasks.events import TaskDeadLettered, TaskFinished
 from fogactors.testing import eventually
-from tests.support.errors import Mentions
+from tests.support.errors import Mentions, raises
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish
 
@@ -161,7 +161,7 @@ async def test_a_thread_stores_its_step_after_its_time_limit():
 
 async def test_a_worker_process_has_no_steps():
     async with shop.testing():
-        with pytest.raises(TaskFailed, match="without process=True"):
+        with raises(TaskFailed, "process=True"):
             await (await in_process.submit()).result(timeout=30)
 
 

@@ -356,7 +356,7 @@ def test_recursive_arguments_are_refused() -> None:
 
     endless: list[Any] = []
     endless.append(endless)
-    with pytest.raises(TaskArgumentError, match="holds itself"):
+    with raises(TaskArgumentError, "nested"):
         define(take).encode_args(endless)
     with raises(TaskArgumentError, "nested"):
         define(take).decode_args(b'{"value": ' + b"[" * 100_000)

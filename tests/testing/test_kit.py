@@ -261,7 +261,7 @@ async def test_without_skip_delays_the_test_ends_a_delay():
         assert (calls, system.ready(retry_exchange(16))) == ([], 1)
         system.advance(16)
         assert await handle.result(timeout=5) == "ok"
-        with pytest.raises(ValueError, match="backwards"):
+        with raises(ValueError, -1):
             system.advance(-1)
 
 

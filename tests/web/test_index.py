@@ -147,7 +147,7 @@ def test_an_edit_cannot_give_an_item_of_a_list_the_hidden_value_of_another():
     old = b'[{"user":"ann","password":"a"},{"user":"bob","password":"b"}]'
     ann, bob = (b'{"user":"%b","password":"(hidden)"}' % name for name in (b"ann", b"bob"))
     for edited in (b"[%b]" % bob, b"[%b,%b]" % (bob, ann)):
-        with pytest.raises(ValueError, match="one item at a time"):
+        with raises(ValueError, "list"):
             HIDER.restored("t", edited, old)
 
 

@@ -38,7 +38,7 @@ async def test_under_a_memory_alarm_publishing_waits_and_everything_else_goes_on
                 assert all(text == Mentions("alarm", 1) for text, _ in outcomes)
                 outcomes = await each_fails(it.bus, n, 50, timeout=1)
                 assert all(1 <= took < 10 for _, took in outcomes)  # one after the other it would be 50 s
-                assert not any("it may still arrive" in text for text, _ in outcomes)  # they were not sent
+                assert not any(text == Mentions("arrive") for text, _ in outcomes)  # they were not sent
                 for _ in range(5):
                     await (await inbox.one()).ack()
                 await eventually(lambda: [type(event) for event in events] == [BusBlocked])

@@ -31,10 +31,10 @@ pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 # -- publishing to a broker that cannot be reached (behaviour 4)
 
 
-def in_time(outcomes: list[tuple], count: int, text: str) -> None:
+def in_time(outcomes: list[tuple], count: int, text: Mentions) -> None:
     assert len(outcomes) == count
     assert all(1.99 <= took < 10 for _, took in outcomes)  # one after the other it would be minutes
-    assert all(text in error for error, _ in outcomes), outcomes[0]
+    assert all(error == text for error, _ in outcomes), outcomes[0]
 
 
 async def test_a_publish_to_a_closed_port_raises_in_time(n: Names):
@@ -42,7 +42,7 @@ async def test_a_publish_to_a_closed_port_raises_in_time(n: Names):
         bus = AmqpBus("amqp://guest:guest@127.0.0.1:1/")
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="Connection refused"):
             await bus.open()
-        in_time(await each_fails(bus, n, 200, timeout=2), 200, "no connection to the broker within 2 s")
+        in_time(await each_fails(bus, n, 200, timeout=2), 200, Mentions("connection", 2))
 
 
 async def test_a_publish_to_a_host_that_says_nothing_raises_in_time(rabbit: RabbitMQ, n: Names):
@@ -59,7 +59,7 @@ async def test_a_publish_to_a_host_that_says_nothing_raises_in_time(rabbit: Rabb
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(link)
-            in_time(await each_fails(it.bus, n, 200, timeout=2), 200, "no connection")
+            in_time(await each_fails(it.bus, n, 200, timeout=2), 200, Mentions("connection"))
             tasks.cancel_scope.cancel()
         assert reopened >= 3
         it.proxy.resume()
@@ -75,7 +75,7 @@ async def test_a_publish_on_a_line_that_died_in_mid_life_raises_in_time_and_memo
         getattr(it.proxy, how)()
         tracemalloc.start()
         outcomes = await each_fails(it.bus, n, 200, size=65_536, timeout=2)
-        in_time(outcomes, 200, "within 2 s")
+        in_time(outcomes, 200, Mentions("2 s"))
         sent = [text for text, _ in outcomes if text == Mentions("confirm", 2)]
         assert len(sent) == 200 if how == "half_open" else 0 < len(sent) < 200  # the others were not sent at all
         gc.collect()

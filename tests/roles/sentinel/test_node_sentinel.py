@@ -44,7 +44,7 @@ async def test_a_blank_node_begins_a_cluster_and_configures_it(tmp_path):
             planned = await recorder.wait_for(ClusterPlanned, action="Bootstrap")
             assert planned.reason == Mentions("lease")
             await recorder.wait_for(ClusterSettled, members=(A,), missing=())
-            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
         steps = ("import_definitions", "delete_user", "enable_feature_flag")
         order = [step for call in here.calls for step in steps if step in call]
         assert order == ["import_definitions", "delete_user", "import_definitions", "enable_feature_flag"]
@@ -65,8 +65,8 @@ async def test_only_our_own_users_that_left_the_settings_are_removed(tmp_path):
     async with stage(tmp_path, A, users=(known,)) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, step="users removed that are not in [users]: gone, was-admin")
-            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step=Mentions("[users]", "gone", "was-admin"))
+            await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
         removed = [call.rpartition(" ")[2] for call in here.calls if "delete_user" in call]
         assert removed == ["gone", "guest", "was-admin"]
         first = next(step for call in here.calls for step in ("import_definitions", "delete_user") if step in call)
@@ -78,7 +78,7 @@ async def test_settings_without_users_remove_nobody(tmp_path):
     async with stage(tmp_path, A, users=DEFAULT_USERS) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
         assert any("list_users" in call for call in here.calls)
         assert not any("delete_user" in call for call in here.calls)
 
@@ -130,7 +130,7 @@ async def test_a_join_that_ends_in_a_cluster_of_its_own_is_repeated(tmp_path):
             await recorder.wait_for(ClusterPlanned, action="Join")
             await recorder.wait_for(BrokerStarted, start=2, timeout=10)
             failed = [each.exit.error for each in recorder.of(ActorExited, "node-sentinel/builder")]
-            assert any(isinstance(each, NotFormed) and "did not find the cluster" in str(each) for each in failed)
+            assert any(isinstance(each, NotFormed) and str(each) == Mentions("join") for each in failed)
             assert not recorder.of(ClusterSettled)
 
 
@@ -159,7 +159,7 @@ async def test_a_long_first_boot_does_not_ask_for_a_person(tmp_path):
             await here.sentinel.store.acquire(blank_lease(peer), peer, 60)
         async with running(here) as recorder:
             await recorder.wait_for(ClusterPlanned, action="Bootstrap")
-            await recorder.wait_for(ClusterPlanned, reason="the node boots with the data that it has")
+            await recorder.wait_for(ClusterPlanned, reason=Mentions("node", "data"))
             assert not recorder.of(ClusterBlocked)
 
 

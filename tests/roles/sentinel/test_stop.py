@@ -29,7 +29,7 @@ async def test_a_stop_waits_for_its_turn_then_drains_and_ends_the_server(tmp_pat
         turns = [(each.step, each.outcome) for each in here.recorder.of(ShutdownStep)]
         assert turns == [
             ("turn", Mentions(2, B)),
-            ("quorum without us", "no time left for it"),
+            ("quorum without us", Mentions("time")),
             ("drain", "done"),
             ("server stopped", "in order"),
         ]

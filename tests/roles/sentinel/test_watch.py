@@ -76,7 +76,7 @@ async def test_a_silent_broker_is_no_longer_settled_but_keeps_running(tmp_path):
     ) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
             recorder.clear()
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
@@ -96,7 +96,7 @@ async def test_a_silent_peer_does_not_unsettle_our_node(tmp_path):
     ) as here:
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
             (tmp_path / "peer-hangs").touch()
             await eventually(
                 lambda: sum("list_vhosts" in call for call in here.calls) == 2, "it answers for itself", timeout=30
@@ -136,7 +136,7 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
     async with stage(tmp_path, A, lease_s=60.0) as here:  # a turn takes 20 s
         here.says(A, A, A)
         async with running(here) as recorder:
-            await recorder.wait_for(SetupDone, step="topology, feature flags; leaders are balanced")
+            await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
             here.store.unavailable = True
             here.sentinel.notify_changed()  # or it would notice 20 s later
             await recorder.wait_for(StoreLost)

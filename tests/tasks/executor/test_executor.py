@@ -116,7 +116,7 @@ async def test_a_task_with_a_start_in_a_thousand_years_is_a_dead_letter():
 async def test_a_task_that_cancels_itself_does_not_affect_the_executor():
     async with fog() as system:
         handle = await system.submit(tasks.bad, "cancel_itself")
-        with pytest.raises(TaskFailed, match="CancelledError"):
+        with raises(TaskFailed, type="CancelledError"):
             await handle.result(5)
         await settled(system)
 
@@ -145,7 +145,7 @@ async def test_a_thread_keeps_its_share_after_its_time_limit_until_it_ends():
 
 async def test_a_thread_that_never_began_releases_its_share():
     async with fog() as system:
-        with pytest.raises(TaskFailed, match="TimeLimitExceeded"):
+        with raises(TaskFailed, type="TimeLimitExceeded"):
             await (await system.submit(tasks.hang_thread.options(time_limit=1e-9), "t")).result(5)
         await settled(system)
         assert not system.recorder.of(ThreadAbandoned)

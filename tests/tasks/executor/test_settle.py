@@ -20,7 +20,7 @@ from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.testing.kit import eventually
 from fogactors.wire.topology import RESULTS
-from tests.support.errors import Mentions
+from tests.support.errors import Mentions, raises
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish, settled
@@ -44,7 +44,7 @@ async def test_results_wait_at_the_broker_until_the_store_has_recovered(switch):
         assert not system.recorder.of(ResultStoreRecovered)
         setattr(system.store, switch, False)
         assert [await handle.result(5) for handle in handles] == [1, 2, 3, 4, 5]
-        with pytest.raises(TaskFailed, match="ValueError: nope"):
+        with raises(TaskFailed, type="ValueError", detail="nope"):
             await failing.result(5)
         await nothing_in_hand(system)
         await system.recorder.wait_for(ResultStoreRecovered)  # though no other result has come
@@ -264,7 +264,7 @@ async def test_a_task_with_a_too_long_name_is_refused():
 
     async with fog() as system:
         await publish(system, message(Long, reply_to="reply." + "y" * 300))
-        with pytest.raises(TaskFailed, match="UnknownTask"):
+        with raises(TaskFailed, type="UnknownTask"):
             await system.submitter.handle("foreign-1").result(5)
         await settled(system)
 

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 
 from fogactors import Outcome, Service, chain, gather
 from fogactors.errors import TaskError
+from fogactors.tasks.flows.define import MAX_DEPTH
 from fogactors.tasks.flows.typecheck import fits
 from tests.tasks.flows.shop import Size, note, paged_total, shop, text, times, total
 
@@ -30,34 +31,32 @@ def cycle():
 
 
 REFUSED = {
-    "text returns str, but the next step times takes number: int; change": lambda: chain(text.call(1), times),
-    "note returns None, but": lambda: chain(note.call("a"), gather([times])),
-    "gather(text) returns list[str], but the next step total takes numbers: list[int]": lambda: gather(
-        map(text.call, range(10_000)), into=total
-    ),
-    "takes numbers: Results[int]": lambda: gather([times.call(1), text.call(1)], into=paged_total),
-    "returns list[Outcome[int]], but": lambda: gather([times.call(1)], into=total, errors="return"),
-    "only an async task after a gather takes Results": lambda: chain(times.call(1), paged_total),
-    "gather(times) contains itself": cycle,
-    "make the flow flatter": lambda: reduce(lambda flow, _: gather([flow]), range(500), times.call(1)),
-    "cannot gather nothing": lambda: gather(iter(()), into=total),
-    "cannot chain nothing": chain,
-    "give it a list or a generator": lambda: gather(times.call(1)),
-    "errors must be 'raise' or 'return'": lambda: gather([times], errors="ignore"),
-    "7 cannot be a step": lambda: gather([times.call(1), 7]),
-    "step times has no argument 'number'; give it with .call(number=...)": lambda: chain(times),
-    "unknown argument 'factor'": lambda: times.partial(factor=1),
-    "argument 'by': Expected `int`": lambda: times.partial(by="1"),
-    "is used up": lambda: gather([gather(iter([times.call(1)]))] * 2),
-    "belong to different services": lambda: chain(times.call(1), foreign),
-    "belongs to service other": lambda: chain(foreign),
-    "or be unique": lambda: chain(times.options(unique="args").call(1)),
-    "cannot have an idempotency key": lambda: chain(times.options(idempotency_key="k").call(1)),
+    ("text", "str", "times", "number: int"): lambda: chain(text.call(1), times),
+    ("note", "None", "times"): lambda: chain(note.call("a"), gather([times])),
+    ("gather(text)", "list[str]", "total", "list[int]"): lambda: gather(map(text.call, range(10_000)), into=total),
+    "numbers: Results[int]": lambda: gather([times.call(1), text.call(1)], into=paged_total),
+    "list[Outcome[int]]": lambda: gather([times.call(1)], into=total, errors="return"),
+    ("async", "Results"): lambda: chain(times.call(1), paged_total),
+    ("gather(times)", "cycle"): cycle,
+    MAX_DEPTH: lambda: reduce(lambda flow, _: gather([flow]), range(500), times.call(1)),
+    "gather": lambda: gather(iter(()), into=total),
+    "chain": chain,
+    ("list", "generator"): lambda: gather(times.call(1)),
+    ("errors", "'ignore'"): lambda: gather([times], errors="ignore"),
+    7: lambda: gather([times.call(1), 7]),
+    ("times", ".call(number=...)"): lambda: chain(times),
+    "'factor'": lambda: times.partial(factor=1),
+    ("'by'", "Expected `int`"): lambda: times.partial(by="1"),
+    ("generator", "gather(times)"): lambda: gather([gather(iter([times.call(1)]))] * 2),
+    ("times", "foreign"): lambda: chain(times.call(1), foreign),
+    ("foreign", "other"): lambda: chain(foreign),
+    ("times", "unique"): lambda: chain(times.options(unique="args").call(1)),
+    ("times", "idempotency"): lambda: chain(times.options(idempotency_key="k").call(1)),
 }
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("message", REFUSED)
+@pytest.mark.parametrize("message", REFUSED, ids=str)
 async def test_a_wrong_flow_is_refused_before_anything_is_stored(message):
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with pytest.raises(TaskError) as raised:

@@ -178,7 +178,7 @@ async def test_a_failed_step_ends_the_flow_at_once_and_cancels_the_steps_that_ha
     async with shop.testing(timings=Timings(flow_cache_s=0.0)) as fog:
         members = [hold.call("a"), fail.options(retry=0), times.options(delay_s=16).call(1)]
         handle = await gather(members, into=total).submit()
-        with pytest.raises(TaskFailed, match="ValueError: no luck") as raised:
+        with raises(TaskFailed, type="ValueError", detail="no luck") as raised:
             await handle.result(30)
         assert "in fail" in raised.value.traceback
         seen.append("open a")
@@ -211,7 +211,7 @@ async def test_the_dead_letter_of_a_step_is_replayed_after_its_flow_has_expired(
 
 async def test_a_poisoned_step_ends_the_flow():
     async with shop.testing():
-        with pytest.raises(TaskFailed, match="WorkerLost"):
+        with raises(TaskFailed, type="WorkerLost"):
             await run(gather([times.call(1), crash], into=total))
 
 
@@ -230,7 +230,7 @@ async def test_a_value_that_is_too_large_fails_the_step_that_needs_it():
 
 async def test_a_step_that_is_too_large_for_the_workers_bus_fails_the_flow():
     async with shop.testing(max_body=5000):
-        with pytest.raises(TaskFailed, match="MessageTooLarge"):
+        with raises(TaskFailed, type="MessageTooLarge"):
             await run(chain(times.call(1), note.call("x" * 6000)))
 
 

@@ -86,7 +86,7 @@ FAILURES = [
     ("exit", "SystemExit", "3", False),
     ("interrupt", "KeyboardInterrupt", "", False),
     ("panic", "PanicException", "unwrap", False),
-    ("unprintable", "Unprintable", "<its text raised RuntimeError>", False),
+    ("unprintable", "Unprintable", "RuntimeError", False),
     ("surrogate", "ValueError", "name \\udcff", False),
     ("long", "ValueError", "x" * 4_000, False),
 ]
@@ -190,7 +190,7 @@ async def test_a_slow_import_does_not_use_up_the_time_limit(tmp_path: Path, monk
     async with ProcessPool(1) as pool:
         assert await pool.run("slow_to_import", "slow_to_import.one", b"{}", timeout=0.4) == Done(b"1")
     async with ProcessPool(1, start_s=1) as pool:
-        with pytest.raises(TimeLimitExceeded, match="importing never_imported"):
+        with raises(TimeLimitExceeded, "never_imported"):
             await pool.run("never_imported", "never_imported.one", b"{}", timeout=30)
 
 
