@@ -199,13 +199,13 @@ def restore_broker(docker: Docker, container: str, folder: Path) -> None:
         in_broker(docker, container, *IMPORT, stdin=file)
 
 
-def missing_from(there: str, copy: str) -> bytes:
+def missing_from(existing: str, copy: str) -> bytes:
     """Return the definitions of the copy that the broker lacks; both are exported definitions.
 
     RabbitMQ's own import would leave existing queues unchanged, but overwrite policies, parameters and the attributes
     of virtual hosts.
     """
-    live, kept = read_json(there), read_json(copy)
+    live, kept = read_json(existing), read_json(copy)
     missing: dict[str, list[Any]] = {}
     for part, named_by in _RESTORED.items():
 

@@ -68,8 +68,8 @@ def make_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DA
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         # Files are moved when all of them are complete: half a CA would be useless.
-        with tempfile.TemporaryDirectory(dir=folder, prefix=".new-") as place:
-            work = Path(place)
+        with tempfile.TemporaryDirectory(dir=folder, prefix=".new-") as temp_dir:
+            work = Path(temp_dir)
             (work / "openssl.cnf").write_text(_EXTENSIONS.format(names=", ".join(kinds)))
             good = _serves(folder, names) and not renew
             if not good and not all((folder / name).exists() for name in ("ca.key", "ca.crt")):

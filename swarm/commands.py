@@ -83,12 +83,12 @@ def secrets(
 
     `deploy` makes secrets of them."""
     values = values_of(read_env(env), os.environ)
-    there: frozenset[str] = frozenset()
+    existing: frozenset[str] = frozenset()
     try:
-        there = _docker().names("secret")
+        existing = _docker().names("secret")
     except DockerFailed as error:
         _report(f"no swarm was asked which secrets it has: {error}")
-    new = missing(stack, values, there, renew=renew or ())
+    new = missing(stack, values, existing, renew=renew or ())
     for name in new:
         if name in os.environ:
             raise ConfigError(f"{name} is set in the environment, which counts more than {env}; unset it first")
@@ -317,7 +317,7 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
         return
     table = PlainTable("service", "tasks", "state", "on", "image")
     for each in states:
-        state = "up" if each.whole else each.update if each.update not in ("", "completed") else "starting"
+        state = "up" if each.is_converged else each.update if each.update not in ("", "completed") else "starting"
         table.add_row(each.name, f"{each.running}/{each.wanted}", state, ", ".join(each.hosts), each.image)
     make_console().print(table)
     for each in states:
@@ -337,7 +337,7 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
     if not states:
         raise ConfigError(f"there is no stack {stack!r}; `make up` makes it")
     _print_states(states, json=json)
-    raise typer.Exit(0 if all(state.whole for state in states) else 1)
+    raise typer.Exit(0 if all(state.is_converged for state in states) else 1)
 
 
 @swarm.command()

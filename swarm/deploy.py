@@ -67,24 +67,24 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
     unknown = [key for key in stack.secrets if key not in {secret.key for secret in wanted}]
     if unknown:
         raise ConfigError(f"{stack.files[0]}: nothing makes the secret {unknown[0]}")
-    there = docker.inspect("service", *service_names(docker, name))
+    existing = docker.inspect("service", *service_names(docker, name))
     names = {secret.key: secret.name for secret in wanted}
-    cookie = cookie_in_use(there)
+    cookie = cookie_in_use(existing)
     if cookie not in (None, names.get("erlang_cookie")):
         raise ConfigError(
             f"the running brokers have another cookie, {cookie}; bring the .env that it was made from, or stop the "
             f"stack first (`make down`)"
         )
-    made = create(docker, wanted)
+    created = create(docker, wanted)
     passed = {key: value for key, value in values.items() if key in LOGINS or key.startswith(PREFIX)}
     variables = {key: value for key, value in passed.items() if key not in PASSWORDS}
     variables |= {variable(key): secret for key, secret in names.items()}
     variables |= stack.config_hashes()
     if switched_on(values, "FOG_TLS"):
         variables.setdefault("FOG_MANAGEMENT_PORT", "15671")
-    replicas = {service["Spec"]["Name"].removeprefix(f"{name}_"): replicas_of(service) for service in there}
+    replicas = {service["Spec"]["Name"].removeprefix(f"{name}_"): replicas_of(service) for service in existing}
     scaled = {service: count for service, count in replicas.items() if service in stack.scalable and count != 1}
-    return Deployment(name, stack, variables, tuple(made), scaled)
+    return Deployment(name, stack, variables, tuple(created), scaled)
 
 
 def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None = None) -> str:
@@ -93,8 +93,8 @@ def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None 
     Args:
         services: Deploy only these.
     """
-    with tempfile.TemporaryDirectory(prefix="fog-stack-") as place:
-        folder, stack = Path(place), wanted.stack
+    with tempfile.TemporaryDirectory(prefix="fog-stack-") as temp_dir:
+        folder, stack = Path(temp_dir), wanted.stack
         files = list(stack.files) if services is None else stack.only(services, folder)
         replicas = {
             name: {"deploy": {"replicas": count}}

@@ -194,7 +194,7 @@ class ServiceState:
     problem: str = ""
 
     @property
-    def whole(self) -> bool:
+    def is_converged(self) -> bool:
         return self.running == self.wanted and self.update in ("", "completed")
 
     @property
@@ -276,7 +276,7 @@ def wait_converged(
     while True:
         try:
             states = [state for state in service_states(docker, stack) if state.name in names]
-            lacking = [str(state) for state in states if not state.whole]
+            lacking = [str(state) for state in states if not state.is_converged]
             lacking += [f"{name} is not there" for name in sorted(set(names) - {state.name for state in states})]
         except DockerFailed as error:  # the managers elect a new leader when a host fails: that passes
             states, lacking = [], [str(error)]

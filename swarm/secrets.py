@@ -61,8 +61,8 @@ def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret
         try:
             content = (folder / file).read_bytes()
         except OSError as error:
-            why = error.strerror or str(error)
-            raise ConfigError(f"{folder / file}: {why}; `make certs` makes it") from None
+            reason = error.strerror or str(error)
+            raise ConfigError(f"{folder / file}: {reason}; `make certs` makes it") from None
         found.append(_secret(stack, key, content, values))
     return found
 
@@ -75,35 +75,35 @@ def _secret(stack: str, key: str, content: bytes, values: Mapping[str, str]) -> 
 
 def create(docker: Docker, wanted: Iterable[Secret]) -> list[str]:
     """Create the secrets that the swarm lacks, and return their names. Raises `DockerFailed`."""
-    there = docker.names("secret")
-    made: list[str] = []
+    existing = docker.names("secret")
+    created: list[str] = []
     for secret in wanted:
-        if secret.name not in there:
+        if secret.name not in existing:
             docker.run("secret", "create", "--label", f"fog.key={secret.key}", secret.name, "-", stdin=secret.content)
-            made.append(secret.name)
-    return made
+            created.append(secret.name)
+    return created
 
 
 def missing(
-    stack: str, values: Mapping[str, str], there: Iterable[str], *, renew: Iterable[str] = ()
+    stack: str, values: Mapping[str, str], existing: Iterable[str], *, renew: Iterable[str] = ()
 ) -> dict[str, str]:
     """Return new values for the passwords that are missing, and for those to `renew`.
 
     Args:
-        there: The names of the swarm's secrets.
+        existing: The names of the swarm's secrets.
 
     Raises:
         ConfigError: The swarm has a secret for a missing password, so somebody's `.env` has the password. A new one
             would lock out the clients of the running servers.
     """
-    renew, there = set(renew), list(there)
+    renew, existing = set(renew), list(existing)
     unknown = sorted(renew - PASSWORDS.keys())
     if unknown:
         raise ConfigError(f"there is no password {unknown[0]}; there are {', '.join(PASSWORDS)}")
     lacking = [name for name in PASSWORDS if not values.get(name) and name not in renew]
     for name in lacking:
         pattern = re.compile(rf"{re.escape(stack)}_{PASSWORDS[name]}_[0-9a-f]{{8}}")
-        other = next((each for each in there if pattern.fullmatch(each)), None)
+        other = next((each for each in existing if pattern.fullmatch(each)), None)
         if other is not None:
             raise ConfigError(
                 f"{name} is missing, but the swarm has the secret {other}: bring the .env that it was made from, or "
@@ -140,8 +140,8 @@ def prune(docker: Docker, stack: str) -> tuple[list[str], list[str]]:
     problems: list[str] = []
     for kind in _KINDS:
         label = "fog.key" if kind == "secret" else f"{NAMESPACE}={stack}"
-        there = docker.inspect(kind, *sorted(docker.names(kind, "--filter", f"label={label}")))
-        for name in superseded(kind, stack, there, services):
+        existing = docker.inspect(kind, *sorted(docker.names(kind, "--filter", f"label={label}")))
+        for name in superseded(kind, stack, existing, services):
             try:
                 docker.run(kind, "rm", name)
             except DockerFailed as error:
@@ -152,7 +152,7 @@ def prune(docker: Docker, stack: str) -> tuple[list[str], list[str]]:
 
 
 def superseded(
-    kind: str, stack: str, there: Sequence[Mapping[str, Any]], services: Sequence[Mapping[str, Any]]
+    kind: str, stack: str, existing: Sequence[Mapping[str, Any]], services: Sequence[Mapping[str, Any]]
 ) -> list[str]:
     """Return the names of inspected secrets or configs that can go.
 
@@ -161,7 +161,7 @@ def superseded(
     """
     used = {name for service in services for name in _used(service, _KINDS[kind])}
     unused: dict[str, list[tuple[str, str]]] = {}
-    for each in there:
+    for each in existing:
         name: str = each["Spec"]["Name"]
         labels: dict[str, str] = each["Spec"].get("Labels") or {}
         versioned = _VERSIONED.fullmatch(name)

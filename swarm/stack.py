@@ -145,8 +145,8 @@ def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
         try:
             found: Any = yaml.safe_load(path.read_text())
         except OSError as error:
-            why = error.strerror or error
-            raise ConfigError(f"{path}: {why}; run this in a clone of the repository, or name the file") from None
+            reason = error.strerror or error
+            raise ConfigError(f"{path}: {reason}; run this in a clone of the repository, or name the file") from None
         except (yaml.YAMLError, UnicodeDecodeError) as error:
             raise ConfigError(f"{path}: not valid YAML: {' '.join(str(error).split())[:200]}") from None
         if not isinstance(found, dict):

@@ -93,7 +93,7 @@ class _OpenContext(Generic[A]):
         self._closing: anyio.Event
         # In a new context: the connection does not belong to the conversation of the handler that first uses it.
         self._call = contextvars.Context().run(loop.start, self._hold)
-        self._call.future.add_done_callback(self._ended)
+        self._call.future.add_done_callback(self._on_exit)
         try:
             self.inner = self._opened.result()
         except BaseException:
@@ -129,7 +129,7 @@ class _OpenContext(Generic[A]):
             self._opened.set_result(inner)
             await self._closing.wait()
 
-    def _ended(self, _: object) -> None:
+    def _on_exit(self, _: object) -> None:
         if not self._opened.done():
             self._opened.set_exception(self.error)
 

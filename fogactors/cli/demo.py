@@ -104,8 +104,8 @@ async def _demo(
     job = JobRun(ledger, tiers, on_row=on_row)
     # After a stop running tasks get half of the time that the executors' own drain leaves.
     grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
-    async with anyio.create_task_group() as beside:
-        beside.start_soon(stopping.watch_signals)
+    async with anyio.create_task_group() as background:
+        background.start_soon(stopping.watch_signals)
         async with (
             _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # it needs locks
             Program.start(
@@ -129,7 +129,7 @@ async def _demo(
             display.start_soon(watch)
             await job.run(submitter, stopping.event, grace_s=grace_s)
             display.cancel_scope.cancel()
-        beside.cancel_scope.cancel()
+        background.cancel_scope.cancel()
     stopped, missing = stopping.event.is_set(), ledger.missing
     figures = _summary(ledger, seconds=job.elapsed_s, stopped=stopped, tiers=tiers)
     if json:
@@ -209,14 +209,14 @@ def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tie
         groups.add_row(tier, priority, f"{group.count:,}", failed, *times)
     source = ledger.source
     lines = f"{source.lines:,} lines, {source.code_lines:,} of them code, {source.tokens:,} tokens"
-    for part, is_there in (
+    for part, exists in (
         (largest, largest.row_count),
         (densest, densest.row_count),
         (f"{source.files:,} source files: {lines}", source.files),
         (_unparsable(ledger), source.unparsable),
         (groups, groups.row_count),
     ):
-        if is_there:
+        if exists:
             console.print(part)
             console.print()
     _print_failures(console, ledger)
@@ -224,10 +224,10 @@ def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tie
         console.print(f"not listed: {printable(line)}", style="yellow")
     size, speed = decimal(figures["bytes"]), f"{figures['seconds']:.1f} s ({figures['tasks_per_s']:.0f} a second)"
     console.print(f"{figures['files']:,} files, {size}, {figures['tasks']:,} tasks in {speed}")
-    ends = f"{figures['succeeded']:,} succeeded, {figures['failed']:,} failed, {figures['lost']:,} lost"
+    outcomes = f"{figures['succeeded']:,} succeeded, {figures['failed']:,} failed, {figures['lost']:,} lost"
     if figures["stopped"]:
-        ends += f", {figures['not_run']:,} not run"
-    console.print(ends, style="bold red" if ledger.missing else "bold yellow" if ledger.failed else "bold green")
+        outcomes += f", {figures['not_run']:,} not run"
+    console.print(outcomes, style="bold red" if ledger.missing else "bold yellow" if ledger.failed else "bold green")
 
 
 def _unparsable(ledger: Ledger) -> Text:

@@ -123,22 +123,22 @@ async def show(
 
     Exits 1 when its body is gone."""
     async with _operator(remote_settings()) as operator:
-        entry, letter = await operator.get(id), None
+        entry, dead_letter = await operator.get(id), None
         try:
-            letter = await operator.read(entry)
+            dead_letter = await operator.read(entry)
         except DeadLetterMissing as error:
             if raw:
                 raise
             print_stderr(str(error))
-        if letter is not None and raw:
-            sys.stdout.buffer.write(letter.body)
+        if dead_letter is not None and raw:
+            sys.stdout.buffer.write(dead_letter.body)
             return 0
         past = await operator.history(entry) if history else None
         if json:
-            print_json(as_json(entry, letter, past))
+            print_json(as_json(entry, dead_letter, past))
         else:
-            print_dead_letter(entry, letter, past, operator.store.clock.now())
-    return EXIT_FAILED if letter is None else 0
+            print_dead_letter(entry, dead_letter, past, operator.store.clock.now())
+    return EXIT_FAILED if dead_letter is None else 0
 
 
 @dlq.command()
@@ -189,8 +189,8 @@ def edit(
     else:
         raise ConfigError("dlq edit: give the arguments as KEY=VALUE or with --args; an editor needs a terminal")
     default_registry.import_modules(settings.tasks.modules)
-    entry, letter = _fetch(lambda: _read(settings, id))
-    new = _changed(letter, change)
+    entry, dead_letter = _fetch(lambda: _read(settings, id))
+    new = _changed(dead_letter, change)
     run_main(lambda: _store(settings, entry, new, replay, json))
 
 
@@ -333,7 +333,7 @@ async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
 
 async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes], None]) -> int:
     async with _operator(settings) as operator:
-        tally = await operator.export(chosen, lambda letter: write(encode(letter)))
+        tally = await operator.export(chosen, lambda dead_letter: write(encode(dead_letter)))
     return EXIT_FAILED if tally.failed else 0
 
 
@@ -359,16 +359,16 @@ async def _act(
     with _progress(total) as (report, on_progress):
         async with (
             _operator(settings, stop=stopping.event, report=report, on_progress=on_progress) as operator,
-            anyio.create_task_group() as beside,
+            anyio.create_task_group() as background,
         ):
-            beside.start_soon(stopping.watch_signals)
+            background.start_soon(stopping.watch_signals)
             await _warn_of_lag(operator)
             try:
                 tally = await act(operator)
             except BaseException:
                 print_stderr(f"{operator.tally.done} of {total} were {verb}; the same command goes on with the rest")
                 raise
-            beside.cancel_scope.cancel()
+            background.cancel_scope.cancel()
     left = max(0, total - tally.seen)
     if json:
         row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left}
@@ -442,13 +442,13 @@ async def _read(settings: Settings, id_: str) -> tuple[ParkedLetter, DeadLetter]
         return entry, await operator.read(entry)
 
 
-def _changed(letter: DeadLetter, change: Change) -> DeadLetter:
-    task = task_of(letter)
+def _changed(dead_letter: DeadLetter, change: Change) -> DeadLetter:
+    task = task_of(dead_letter)
     definition = default_registry.get(task.name)
     while True:
         text = change(task)
         try:
-            return edited(letter, text, definition)
+            return edited(dead_letter, text, definition)
         except TaskArgumentError as error:
             if change is not in_editor:
                 raise

@@ -37,7 +37,7 @@ class DeadLetterPrinter:
         self._columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
     def add(self, letters: Iterable[ParkedLetter]) -> None:
-        rows = [self._row(letter) for letter in letters]
+        rows = [self._row(dead_letter) for dead_letter in letters]
         if self._widths is None:
             self._widths = [max(map(len, column)) for column in zip(HEADERS, *rows, strict=True)]
             self._widths[-1] = 0
@@ -47,10 +47,19 @@ class DeadLetterPrinter:
     def end(self) -> None:
         sys.stdout.flush()
 
-    def _row(self, letter: ParkedLetter) -> tuple[str, ...]:
-        name, queue = letter.name or "-", letter.queue or "-"
-        since = age(letter.last, self._now)
-        texts = (letter.id, letter.state, letter.reason, name, queue, str(letter.attempts), since, letter.error)
+    def _row(self, dead_letter: ParkedLetter) -> tuple[str, ...]:
+        name, queue = dead_letter.name or "-", dead_letter.queue or "-"
+        since = age(dead_letter.last, self._now)
+        texts = (
+            dead_letter.id,
+            dead_letter.state,
+            dead_letter.reason,
+            name,
+            queue,
+            str(dead_letter.attempts),
+            since,
+            dead_letter.error,
+        )
         return tuple(printable(text) for text in texts)
 
     def _line(self, row: tuple[str, ...], widths: list[int]) -> str:
@@ -70,7 +79,7 @@ class JsonArray:
 
     def add(self, letters: Iterable[ParkedLetter]) -> None:
         # `asdict`, because the struct's own encoding leaves out defaults, such as the state.
-        lines = b",\n".join([self._encoder.encode(asdict(letter)) for letter in letters])
+        lines = b",\n".join([self._encoder.encode(asdict(dead_letter)) for dead_letter in letters])
         sys.stdout.write(f"{self._before}{printable_json(lines.decode())}")
         self._before = ",\n"
 
@@ -91,33 +100,33 @@ def age(at: datetime, now: datetime) -> str:
 # -- one letter
 
 
-def as_json(entry: ParkedLetter, letter: DeadLetter | None, history: list[HistoryEntry] | None) -> dict[str, Any]:
-    """Return a letter as data. `letter` has the body as base64, `body` decoded if it is JSON or MessagePack."""
-    row = {**asdict(entry), "letter": letter, "body": None if letter is None else _decoded(letter)}
+def as_json(entry: ParkedLetter, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None) -> dict[str, Any]:
+    """Return a letter as data. `dead_letter` has the body as base64, `body` decoded if it is JSON or MessagePack."""
+    row = {**asdict(entry), "letter": dead_letter, "body": None if dead_letter is None else _decoded(dead_letter)}
     return row if history is None else {**row, "history": history}
 
 
 def print_dead_letter(
-    entry: ParkedLetter, letter: DeadLetter | None, history: list[HistoryEntry] | None, now: datetime
+    entry: ParkedLetter, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None, now: datetime
 ) -> None:
     """Print what the index has, and what the stream has, if anything: traceback, history and body."""
-    rows = [(name, printable(text)) for name, text in _fields(entry, letter, now) if text]
+    rows = [(name, printable(text)) for name, text in _fields(entry, dead_letter, now) if text]
     width = max(len(name) for name, _ in rows)
     print("\n".join(f"{name.ljust(width)}  {text}" for name, text in rows))
-    if letter is not None and letter.error is not None and letter.error.traceback:
-        _block("traceback", letter.error.traceback.rstrip())
+    if dead_letter is not None and dead_letter.error is not None and dead_letter.error.traceback:
+        _block("traceback", dead_letter.error.traceback.rstrip())
     if history is not None:
         lines = [f"{_at(each.at)}  generation {each.generation}  {each.what}  {each.detail}" for each in history]
         _block("history", "\n".join(lines))
-    if letter is not None:
-        _block("body", _body(letter))
+    if dead_letter is not None:
+        _block("body", _body(dead_letter))
 
 
-def _fields(entry: ParkedLetter, letter: DeadLetter | None, now: datetime) -> Iterable[tuple[str, str]]:
+def _fields(entry: ParkedLetter, dead_letter: DeadLetter | None, now: datetime) -> Iterable[tuple[str, str]]:
     touched = f" {_at(entry.since)} by {entry.by or 'somebody'}" if entry.since else ""
     times = "once" if entry.revision == 1 else f"{entry.revision} times"
-    error = brief(letter.error) if letter is not None else entry.error
-    content_type = f", {letter.content_type}" if letter is not None else ""
+    error = brief(dead_letter.error) if dead_letter is not None else entry.error
+    content_type = f", {dead_letter.content_type}" if dead_letter is not None else ""
     yield "id", entry.id
     yield "state", f"{entry.state}{touched}"
     yield "reason", entry.reason
@@ -143,26 +152,26 @@ def _block(title: str, text: str) -> None:
     print("\n".join(["", title, *(f"  {line}".rstrip() for line in lines)]))
 
 
-def _decoded(letter: DeadLetter) -> Any:
-    for codec in (msgspec.json, msgspec.msgpack) if "msgpack" in letter.content_type else (msgspec.json,):
+def _decoded(dead_letter: DeadLetter) -> Any:
+    for codec in (msgspec.json, msgspec.msgpack) if "msgpack" in dead_letter.content_type else (msgspec.json,):
         try:
-            return codec.decode(letter.body)
+            return codec.decode(dead_letter.body)
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
             continue
     return None
 
 
-def _body(letter: DeadLetter) -> str:
+def _body(dead_letter: DeadLetter) -> str:
     """Return the body as indented JSON, as text, or in hexadecimal, up to a limit."""
-    if not letter.body:
+    if not dead_letter.body:
         return "(empty)"
-    value = _decoded(letter)
+    value = _decoded(dead_letter)
     text = None if value is None else msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()
     if text is None:
         try:
-            text = letter.body.decode()
+            text = dead_letter.body.decode()
         except UnicodeError:
-            return _bounded(_hex(letter.body[:HEX_LIMIT]), len(letter.body) - HEX_LIMIT)
+            return _bounded(_hex(dead_letter.body[:HEX_LIMIT]), len(dead_letter.body) - HEX_LIMIT)
     return _bounded(text[:TEXT_LIMIT], len(text) - TEXT_LIMIT)
 
 

@@ -31,7 +31,7 @@ from fogactors.cli.common import (
 from fogactors.cli.common import run as run_main
 from fogactors.cli.listen import Endpoint, listening, parse_address
 from fogactors.cli.unit import OPTION, unit_file
-from fogactors.config.container import memory_limit_mb, narrow
+from fogactors.config.container import low_memory_warning, memory_limit_mb
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings
 from fogactors.core import Events
@@ -277,7 +277,7 @@ async def _serve(
 ) -> int:
     if "tier-executor" in roles:
         largest = [tier for tier in settings.tiers if tiers is None or tier.name in tiers][-1]
-        if text := narrow(largest.name, largest.memory_mb, memory_limit_mb()):
+        if text := low_memory_warning(largest.name, largest.memory_mb, memory_limit_mb()):
             print(f"fogactors: {text}", file=sys.stderr)
     hosted = list(filter(None, (service, *others)))
     for each in hosted:

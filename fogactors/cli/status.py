@@ -78,9 +78,9 @@ def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
     yield _line(f"{len(problems)} problem{'' if len(problems) == 1 else 's'}", "bold red")
     for problem in problems:
         yield Text()
-        yield _line(problem.what, "bold")
-        yield _line(f"  {problem.means}")
-        yield _line(f"  > {problem.todo}", "cyan")
+        yield _line(problem.summary, "bold")
+        yield _line(f"  {problem.impact}")
+        yield _line(f"  > {problem.fix}", "cyan")
 
 
 def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:

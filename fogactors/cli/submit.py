@@ -130,8 +130,8 @@ async def _submit(
     result: TaskResult | None = None
     # On the embedded bus nobody else would run the task.
     roles = WORK if settings.bus.is_embedded else ()
-    async with anyio.create_task_group() as beside:
-        beside.start_soon(stopping.watch_signals)
+    async with anyio.create_task_group() as background:
+        background.start_soon(stopping.watch_signals)
         async with (
             Program.start(settings, roles, events=events, stop=stopping.event) as program,
             program.submitter() as submitter,
@@ -147,7 +147,7 @@ async def _submit(
             if wait_s is not None:
                 result = await handle.outcome(wait_s)
             work.cancel_scope.cancel()
-        beside.cancel_scope.cancel()
+        background.cancel_scope.cancel()
     if wait_s is None and handle is not None:
         return _print_id(handle, json)
     if result is None:

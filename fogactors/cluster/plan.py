@@ -284,11 +284,11 @@ def _forget_blocker(view: View) -> str | None:
     """Require that all other members run and see each other. The node comes back as a voter without any messages, so
     all that it had confirmed must be on a majority without it, even if one of two others lags behind."""
     others = view.up[0].members - {view.node}
-    away = others - {peer.name for peer in view.up}
+    down = others - {peer.name for peer in view.up}
     for peer in view.up:
-        away |= others - peer.running
-    if away:
-        return f"it has lost its data, and may come back only when all others run; {_names(away)} does not, or not yet"
+        down |= others - peer.running
+    if down:
+        return f"it has lost its data, and may come back only when all others run; {_names(down)} does not, or not yet"
     if any(view.node in peer.running for peer in view.up):
         return f"it has lost its data, and {_names(others)} still take it for running"
     return None

@@ -21,11 +21,11 @@ def task_memory_mb(asked_mb: int, limit_mb: int | None) -> int:
     """
     if limit_mb is None:
         return asked_mb
-    room_mb = limit_mb - min(OWN_MB, limit_mb // 4)  # a small container is one for small tasks
-    return min(asked_mb or room_mb, room_mb)
+    free_mb = limit_mb - min(OWN_MB, limit_mb // 4)  # a small container is one for small tasks
+    return min(asked_mb or free_mb, free_mb)
 
 
-def narrow(largest: str, largest_mb: int, limit_mb: int | None) -> str:
+def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> str:
     """Return what to tell the operator of a container with less memory than a tier needs; empty: it has enough.
 
     Args:
@@ -33,11 +33,11 @@ def narrow(largest: str, largest_mb: int, limit_mb: int | None) -> str:
         largest_mb: `[tiers.<largest>] memory_mb`.
         limit_mb: what the container has; `None`: no limit.
     """
-    room_mb = task_memory_mb(0, limit_mb)
-    if limit_mb is None or room_mb >= largest_mb:
+    free_mb = task_memory_mb(0, limit_mb)
+    if limit_mb is None or free_mb >= largest_mb:
         return ""
     return (
-        f"the container's {limit_mb} MiB of memory leave {room_mb} MiB to tasks, less than [tiers.{largest}] memory_mb "
+        f"the container's {limit_mb} MiB of memory leave {free_mb} MiB to tasks, less than [tiers.{largest}] memory_mb "
         f"= {largest_mb}: fewer tasks run at once, and none gets more; give the container {largest_mb + OWN_MB} MiB"
     )
 

@@ -36,7 +36,7 @@ SECRET_KEYS: Final = (".password", ".password_sha256", ".token")
 """The ends of the keys whose values are never printed."""
 
 
-def wrong(source: str, key: str, text: str) -> ConfigError:
+def setting_error(source: str, key: str, text: str) -> ConfigError:
     """Return an error with the source, the table, the key and what is wrong. A dotted key that ends with a quote is a
     table."""
     table, _, last = ("", "", key) if key.endswith('"') else key.rpartition(".")
@@ -177,10 +177,12 @@ class _Reader:
         # The rows of the file replace the default ones: a mixture of both would surprise.
         rows = self._content(name, content)
         if not rows and default:
-            raise wrong(self.file, name, f"expected at least one table, e.g. [{name}.{next(iter(default)).name}]")
+            raise setting_error(
+                self.file, name, f"expected at least one table, e.g. [{name}.{next(iter(default)).name}]"
+            )
         for row, table in rows.items():
             if expected := _expected_name(_hints(kind)["name"], row):
-                raise wrong(self.file, name, f"{_shown(row)} is no name; expected {expected}")
+                raise setting_error(self.file, name, f"{_shown(row)} is no name; expected {expected}")
             yield self._table(kind, dotted(name, row), None, table, row)
 
     def _table(self, kind: Any, name: str, default: object, content: object, row: str = "") -> Any:
@@ -210,7 +212,9 @@ class _Reader:
                 self.provenance[full] = "default"
             else:
                 needed = ", ".join(each.name for each in keys if each.default is MISSING)
-                raise wrong(self.file, full, f"missing; each table of [{name.partition('.')[0]}] states {needed}")
+                raise setting_error(
+                    self.file, full, f"missing; each table of [{name.partition('.')[0]}] states {needed}"
+                )
         return kind(**arguments)
 
     def _content(self, name: str, content: object) -> dict[str, object]:
@@ -224,7 +228,9 @@ class _Reader:
         found = list(self._from_env(full, hint)) or list(self._from_file(full, hint, table.get(key)))
         for value, source in found[1:]:
             if value != found[0][0]:
-                raise wrong(found[0][1], full, f"{source} sets a different value under the old name; set only one")
+                raise setting_error(
+                    found[0][1], full, f"{source} sets a different value under the old name; set only one"
+                )
         return found[0] if found else None
 
     def _from_env(self, key: str, hint: Any) -> Iterator[tuple[Any, str]]:
@@ -280,7 +286,7 @@ def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool =
         return msgspec.convert(given, hint, strict=not is_text)
     except msgspec.ValidationError:
         got = "" if is_secret or key.endswith(SECRET_KEYS) else f", got {_shown(value)}"
-        raise wrong(source, key, f"expected {_expected(info, given, is_text)}{got}") from None
+        raise setting_error(source, key, f"expected {_expected(info, given, is_text)}{got}") from None
 
 
 def _expected(info: inspect.Type, value: object, is_text: bool) -> str:

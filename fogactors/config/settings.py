@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 from urllib.parse import quote, urlencode, urlsplit
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.config.load import dotted, load_tables, override, wrong
+from fogactors.config.load import dotted, load_tables, override, setting_error
 from fogactors.config.tables import ExchangeSettings, QueueSettings, Tables, TlsSettings
 from fogactors.config.topology import Conflict, task_queues, topology_conflicts
 from fogactors.errors import ConfigError
@@ -94,7 +94,7 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
     for keys, text in conflicts(settings):
         # Name the source of a key that was set, not of a default.
         source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
-        raise wrong(source, keys[0], text)
+        raise setting_error(source, keys[0], text)
     return _with_complete_urls(settings)
 
 
@@ -155,8 +155,8 @@ def with_tls(url: str, tls: TlsSettings) -> str:
     secure = _SECURE.get(scheme, scheme)
     if not tls.enabled or not separator or secure not in _TLS_OPTIONS:
         return url
-    place, _, query = rest.partition("?")
-    netloc, slash, path = place.partition("/")
+    location, _, query = rest.partition("?")
+    netloc, slash, path = location.partition("/")
     login, at, hosts = netloc.rpartition("@")
     if scheme in _PORTS:
         plain, port = _PORTS[scheme]
@@ -293,11 +293,11 @@ def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
     tiers, logins = [tier.name for tier in settings.tiers], dict[str, str]()
     for user in settings.users:
         unknown = next((role for role in user.roles if role not in ACCESS_ROLES), None)
-        there = ", ".join(ACCESS_ROLES)
+        existing = ", ".join(ACCESS_ROLES)
         if unknown is not None:
-            yield (f"users.{user.name}.roles",), f"there is no role {unknown!r}; there are {there}"
+            yield (f"users.{user.name}.roles",), f"there is no role {unknown!r}; there are {existing}"
         elif not user.roles:
-            yield (f"users.{user.name}.roles",), f"expected at least one of {there}"
+            yield (f"users.{user.name}.roles",), f"expected at least one of {existing}"
         if not (user.password or user.password_sha256):
             continue  # the user does not exist, such as default users for tiers that the file does not have
         tier = next((tier for tier in user.tiers if tier not in tiers), None)

@@ -39,7 +39,7 @@ Conflict = tuple[tuple[str, ...], str]
 """The dotted keys that are involved, the one to name first, and what is wrong."""
 
 
-TAKEN: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
+RESERVED_PREFIXES: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
 """Prefixes of queues that the system, its clients or the broker create."""
 MAX_NESTED: Final = 3
 """Policies whose prefixes contain each other. Each has a precedence of its own."""
@@ -123,8 +123,8 @@ def _ms(seconds: float) -> int | None:
 
 def task_queues(queue: QueueSettings) -> tuple[str, ...]:
     """Return the names of the queues at the broker: several for a queue with priorities."""
-    bands = PRIORITIES if queue.priority == "bands" else ("normal",)
-    return tuple(work_queue(queue.name, band, declared=True) for band in bands)
+    priorities = PRIORITIES if queue.priority == "bands" else ("normal",)
+    return tuple(work_queue(queue.name, priority, declared=True) for priority in priorities)
 
 
 def _with_policy(queue: QueueSettings, policies: Sequence[PolicySettings]) -> QueueSettings:
@@ -147,11 +147,11 @@ def _binding(text: str, queue: str) -> Binding:
 
 def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
     """Yield what the broker would refuse, or would do otherwise than the settings say."""
-    problems = [*_taken_names(settings), *_wrong_limits(settings), *_unknown_users(settings)]
+    problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
     yield from problems or _cycles(settings)  # cycles can only be found in a valid topology
 
 
-def _taken_names(settings: Tables) -> Iterator[Conflict]:
+def _reserved_names(settings: Tables) -> Iterator[Conflict]:
     """Find names of the system or the broker, and those that share their variables with another."""
     system = _system(settings)
     kinds = {each.name: each.type for each in system.exchanges}
@@ -163,10 +163,10 @@ def _taken_names(settings: Tables) -> Iterator[Conflict]:
             yield (dotted("exchanges", each.name),), "names that begin with amq. are the broker's own"
     queues = {each.name for each in system.queues}
     for each in settings.queues:
-        prefix = next((prefix for prefix in TAKEN if each.name.startswith(prefix)), None)
+        prefix = next((prefix for prefix in RESERVED_PREFIXES if each.name.startswith(prefix)), None)
         if prefix:
-            why = f"names that begin with {prefix} are the system's own"
-            yield (dotted("queues", each.name),), f"{why}; take another name"
+            reason = f"names that begin with {prefix} are the system's own"
+            yield (dotted("queues", each.name),), f"{reason}; take another name"
         elif each.name in queues:
             yield (dotted("queues", each.name),), "that is one of the system's own queues; take another name"
     prefixes = {each.prefix for each in system.families}
@@ -195,17 +195,17 @@ def _unknown_users(settings: Tables) -> Iterator[Conflict]:
                     yield (dotted(table, row.name, key),), text
 
 
-def _wrong_limits(settings: Tables) -> Iterator[Conflict]:
+def _invalid_limits(settings: Tables) -> Iterator[Conflict]:
     kinds: dict[str, str] = {each.name: each.type for each in _system(settings).exchanges}
     kinds |= {each.name: each.type for each in settings.exchanges}
     for policy in settings.policies:
         for key, text in _policy_problems(policy, kinds):
             yield (dotted("policies", policy.name, key),), text
     for queue in settings.queues:
-        whole = _with_policy(queue, settings.policies)
+        effective = _with_policy(queue, settings.policies)
         problems = (
-            _policy_problems(whole, kinds),
-            _queue_problems(queue, whole, settings.queues),
+            _policy_problems(effective, kinds),
+            _queue_problems(queue, effective, settings.queues),
             _binding_problems(queue, kinds),
         )
         for each in problems:
@@ -231,9 +231,9 @@ def _policy_problems(row: PolicySettings, kinds: Mapping[str, str]) -> Iterator[
 
 
 def _queue_problems(
-    queue: QueueSettings, whole: QueueSettings, queues: Sequence[QueueSettings]
+    queue: QueueSettings, effective: QueueSettings, queues: Sequence[QueueSettings]
 ) -> Iterator[tuple[str, str]]:
-    """Check a queue. `whole` has the limits of its policy, too."""
+    """Check a queue. `effective` has the limits of its policy, too."""
     if queue.type == "stream":
         for key in (*_DEFAULTS, "retry_to", "priority"):
             if getattr(queue, key) != _DEFAULTS.get(key, ""):
@@ -248,7 +248,7 @@ def _queue_problems(
         return
     if queue.retry_to not in {each.name for each in queues if each.type == "quorum" and not each.retry_to}:
         yield "retry_to", f'there is no quorum queue [queues."{queue.retry_to}"] that could take it'
-    if not whole.message_ttl_s:
+    if not effective.message_ttl_s:
         yield "message_ttl_s", "missing: with retry_to it says how long a message waits here"
     for key in ("overflow", "expires_s", "dead_letter_exchange", "delivery_limit"):
         if getattr(queue, key) != _DEFAULTS[key]:
@@ -287,8 +287,8 @@ def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterato
 
 def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
     near = difflib.get_close_matches(name, kinds, n=1)
-    there = f"did you mean {near[0]}?" if near else "declare it in [exchanges]"
-    return f'there is no exchange "{name}"; {there}'
+    existing = f"did you mean {near[0]}?" if near else "declare it in [exchanges]"
+    return f'there is no exchange "{name}"; {existing}'
 
 
 def _cycles(settings: Tables) -> Iterator[Conflict]:

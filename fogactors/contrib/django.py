@@ -51,7 +51,7 @@ from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.tasks.task import TaskDef
 
-WAITS_S: Final = 7 * 24 * 3600.0
+QUEUED_TTL_S: Final = 7 * 24 * 3600.0
 """How long the state of a task is kept that waits, from the time on at which it may run."""
 
 _log: Final = logging.getLogger("fogactors.django")
@@ -91,20 +91,20 @@ class State(Struct, kw_only=True, omit_defaults=True):
     errors: list[dict[str, str]] = []
     worker_ids: list[str] = []
 
-    def _finished_at(self, ended: messages.TaskResult) -> datetime:
-        finished = ended.finished if settings.USE_TZ else timezone.make_naive(ended.finished)
+    def _finished_at(self, outcome: messages.TaskResult) -> datetime:
+        finished = outcome.finished if settings.USE_TZ else timezone.make_naive(outcome.finished)
         # The start time comes from the worker's clock, which may be ahead of the store's.
         return max(finished, self.last_attempted_at or finished, key=_aware)
 
-    def result(self, task: Task, id: str, ended: messages.TaskResult | None = None) -> TaskResult:  # noqa: A002
-        """Return it as Django's. `ended`: the record of the task's end."""
+    def result(self, task: Task, id: str, outcome: messages.TaskResult | None = None) -> TaskResult:  # noqa: A002
+        """Return it as Django's. `outcome`: the record of the task's end."""
         status, errors = TaskResultStatus(self.status), self.errors
-        if ended is not None:
-            status = TaskResultStatus.SUCCESSFUL if ended.state == "succeeded" else TaskResultStatus.FAILED
+        if outcome is not None:
+            status = TaskResultStatus.SUCCESSFUL if outcome.state == "succeeded" else TaskResultStatus.FAILED
             if status == TaskResultStatus.FAILED != self.status:  # the function could not say so itself
                 kinds = {"cancelled": TaskCancelled, "expired": TaskExpired, "worker_lost": WorkerLost}
-                kind = kinds.get(ended.state, TaskFailed)
-                errors = [*errors, _failure(kind, brief(ended.error) or ended.state)]
+                kind = kinds.get(outcome.state, TaskFailed)
+                errors = [*errors, _failure(kind, brief(outcome.error) or outcome.state)]
         result = TaskResult(
             task=replace(
                 task,
@@ -117,7 +117,7 @@ class State(Struct, kw_only=True, omit_defaults=True):
             status=status,
             enqueued_at=self.enqueued_at,
             started_at=self.started_at,
-            finished_at=ended and self._finished_at(ended),
+            finished_at=outcome and self._finished_at(outcome),
             last_attempted_at=self.last_attempted_at,
             args=self.args,
             kwargs=self.kwargs,
@@ -125,8 +125,8 @@ class State(Struct, kw_only=True, omit_defaults=True):
             errors=[TaskError(**each) for each in errors],
             worker_ids=self.worker_ids,
         )
-        if ended is not None and ended.value is not None:
-            object.__setattr__(result, "_return_value", from_json(ended.value))  # as Django's own backends do
+        if outcome is not None and outcome.value is not None:
+            object.__setattr__(result, "_return_value", from_json(outcome.value))  # as Django's own backends do
         return result
 
 
@@ -145,13 +145,13 @@ class States:
 
     def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
-        self._ended_s = settings.store.result_ttl_s
-        self._running_s = settings.bus.max_time_limit_s + self._ended_s
+        self._finished_ttl_s = settings.store.result_ttl_s
+        self._running_ttl_s = settings.bus.max_time_limit_s + self._finished_ttl_s
         self.worker = settings.node.name
 
     async def keep(self, task: Task, id: str, state: State) -> None:  # noqa: A002
         """Keep a state in place of earlier ones. Only logs that the store is unavailable: the task matters more."""
-        keep_s = {"READY": WAITS_S, "RUNNING": self._running_s}.get(state.status, self._ended_s)
+        keep_s = {"READY": QUEUED_TTL_S, "RUNNING": self._running_ttl_s}.get(state.status, self._finished_ttl_s)
         if state.run_after is not None and state.status == "READY":
             keep_s += max(0.0, (_aware(state.run_after) - datetime.now(UTC)).total_seconds())
         record = messages.TaskResult(
@@ -246,12 +246,12 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     from_thread.run(states.keep, task, ctx.id, state)
     result = state.result(task, ctx.id)
     task_started.send_robust(FogactorsBackend, task_result=result)
-    ended = messages.TaskResult(task_id=ctx.id, name=task.module_path, state="failed", finished=datetime.now(UTC))
+    outcome = messages.TaskResult(task_id=ctx.id, name=task.module_path, state="failed", finished=datetime.now(UTC))
     try:
         context = [TaskContext(task_result=result)] if task.takes_context else []
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
-        ended.value = Raw(to_json(value))
-        ended.state, state.status = "succeeded", "SUCCESSFUL"
+        outcome.value = Raw(to_json(value))
+        outcome.state, state.status = "succeeded", "SUCCESSFUL"
     except BaseException as error:
         state.errors.append(_failure(type(error), error_info(error).traceback or str(error)))
         is_last = ctx.attempt >= ctx.max_attempts or not RetryPolicy().retries(error)
@@ -260,8 +260,8 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     finally:
         from_thread.run(states.keep, task, ctx.id, state)
         if state.status != "READY":
-            ended.finished = datetime.now(UTC)
-            task_finished.send_robust(FogactorsBackend, task_result=state.result(task, ctx.id, ended))
+            outcome.finished = datetime.now(UTC)
+            task_finished.send_robust(FogactorsBackend, task_result=state.result(task, ctx.id, outcome))
         close_old_connections()
     return value
 
@@ -342,10 +342,10 @@ class FogactorsBackend(BaseTaskBackend):
         found = self.site.ask(lambda states: states.find(result_id))
         if found is None:
             raise TaskResultDoesNotExist(result_id)
-        path, state, ended = found
-        if ended is None and state.status in ("SUCCESSFUL", "FAILED"):
+        path, state, outcome = found
+        if outcome is None and state.status in ("SUCCESSFUL", "FAILED"):
             state.status = "RUNNING"  # its end is being recorded
-        return state.result(import_string(path), result_id, ended)
+        return state.result(import_string(path), result_id, outcome)
 
 
 def __getattr__(name: str) -> Service:

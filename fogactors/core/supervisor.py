@@ -382,8 +382,8 @@ class Supervisor(Actor[Any]):
                 raise StopRequested
             raise StartFailed(f"{child.ref.path} did not come up within {child.spec.start_s:g} s")
         child.state, child.incarnation = "stopped", None
-        ended = incarnation.exit or Exit("killed")
-        raise StartFailed(f"{child.ref.path} did not come up: {ended}") from ended.error
+        exited = incarnation.exit or Exit("killed")
+        raise StartFailed(f"{child.ref.path} did not come up: {exited}") from exited.error
 
     def _post_exit(self, incarnation: Incarnation) -> None:
         self.ctx.mailbox.put_system(_Exited(incarnation))

@@ -245,8 +245,8 @@ class Connected:
                 await self._close()
         finally:  # also when the caller is cancelled by asyncio itself, which no scope holds up
             self._session = None
-            ended = await self._stack.__aexit__(kind, error, trace)
-        return ended
+            exited = await self._stack.__aexit__(kind, error, trace)
+        return exited
 
     @property
     def session(self) -> Session:

@@ -457,13 +457,13 @@ class Subscriber(ConcurrentConsumer):
         async with self._slots:
             await self._attempt(delivery, wire, start_by)
 
-    async def _reject(self, delivery: Delivery, letter: DeadLetter) -> None:
+    async def _reject(self, delivery: Delivery, dead_letter: DeadLetter) -> None:
         """Give up an event that could not be read or handled at all."""
-        letter.id = f"{letter.id}@{self._queue}"
-        await self._dead_letter(delivery, letter, delivery.message_id, "")
+        dead_letter.id = f"{dead_letter.id}@{self._queue}"
+        await self._dead_letter(delivery, dead_letter, delivery.message_id, "")
 
     async def _fail_permanently(self, delivery: Delivery, wire: EventMessage, reason: Reason, error: ErrorInfo) -> None:
-        letter = DeadLetter(
+        dead_letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # each group has a letter of its own
             reason=reason,
             # A replay resets the attempt count and the waiting time.
@@ -479,22 +479,22 @@ class Subscriber(ConcurrentConsumer):
             correlation_id=wire.correlation_id,
             traceparent=wire.traceparent,
         )
-        await self._dead_letter(delivery, letter, wire.event_id, wire.event_type)
+        await self._dead_letter(delivery, dead_letter, wire.event_id, wire.event_type)
 
-    async def _dead_letter(self, delivery: Delivery, letter: DeadLetter, event_id: str, event_type: str) -> None:
+    async def _dead_letter(self, delivery: Delivery, dead_letter: DeadLetter, event_id: str, event_type: str) -> None:
         kept = bool(self._spec.queue)
         if kept:
-            await self._publish(partial(publish_dead_letter, self.bus, DLX, letter))
+            await self._publish(partial(publish_dead_letter, self.bus, DLX, dead_letter))
             self._spec.stats.dead_lettered += 1
         else:
             self._spec.stats.abandoned += 1
         self.ctx.emit(
             EventDeadLettered(
-                **self._event_fields(event_id, event_type, letter),
-                reason=letter.reason,
-                error=brief(letter.error),
+                **self._event_fields(event_id, event_type, dead_letter),
+                reason=dead_letter.reason,
+                error=brief(dead_letter.error),
                 kept=kept,
-                traceback=letter.error and letter.error.traceback,
+                traceback=dead_letter.error and dead_letter.error.traceback,
             )
         )
         await self._ack(delivery)

@@ -59,8 +59,8 @@ class Board(Totals):
     def finished(self) -> Counter[TaskState]:
         """The number of tasks that have finished, by state."""
         finished: Counter[TaskState] = Counter()
-        for lane in self.queue_totals.values():
-            finished.update(lane.finished)
+        for totals in self.queue_totals.values():
+            finished.update(totals.finished)
         # A task that no executor held when it finished is known only from its dead letter.
         return finished | Counter[TaskState]({"worker_lost": self.dead_lettered["worker_lost"]})
 

@@ -146,10 +146,10 @@ def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
     states = ", ".join(f"{n:,} {state}" for state, n in board.finished.most_common()) or "none yet"
     queue_totals, errors = board.queue_totals.values(), board.errors
     others = {
-        "retried": sum(lane.retried for lane in queue_totals),
-        "requeued": sum(lane.requeued for lane in queue_totals),
+        "retried": sum(totals.retried for totals in queue_totals),
+        "requeued": sum(totals.requeued for totals in queue_totals),
         "dead letters": board.dead_lettered.total(),
-        "worker crashes": sum(lane.crashed for lane in queue_totals),
+        "worker crashes": sum(totals.crashed for totals in queue_totals),
         "abandoned threads": errors[ThreadAbandoned],
         "actor failures": errors[ActorExited] + errors[RestartFailed],
         "actor restarts": board.restarts,
@@ -159,7 +159,7 @@ def _counts(snapshot: Snapshot, board: Board) -> list[RenderableType]:
     }
     rate = board.rate.per_s(snapshot.at.timestamp())
     lines = [
-        Text(f"{sum(lane.started for lane in queue_totals):,} started, {rate:.0f} tasks/s"),
+        Text(f"{sum(totals.started for totals in queue_totals):,} started, {rate:.0f} tasks/s"),
         Text(f"finished: {states}"),
         Text(", ".join(f"{n:,} {what}" for what, n in others.items() if n), style="yellow"),
     ]

@@ -30,14 +30,14 @@ PROCESS: Final = ("node", "role", "process")
 TIER: Final = (*PROCESS, "tier")
 QUEUE: Final = (*TIER, "priority")
 
-_OF_A_NODE: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
+_NODE_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
     ("cpu_percent", "Of all its cores, since its last report", lambda report: report.cpu_percent),
     ("load1", "Load average of a minute", lambda report: report.load1),
     ("clock_skew_seconds", "Its clock is ahead of the store's", lambda report: report.clock_skew_s),
     ("memory_bytes", "What the node has", lambda report: report.memory_total_mb * MIB),
     ("memory_used_bytes", "What is not available", lambda report: report.memory_used_mb * MIB),
 )
-_OF_A_TIER: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = (
+_TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = (
     ("cpu_cores", "What the tier's tasks share", lambda load: load.cpu),
     ("cpu_used_cores", "What is taken of it", lambda load: load.cpu_used),
     ("memory_bytes", "What the tier's tasks share", lambda load: load.memory_mb * MIB),
@@ -77,8 +77,8 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     in_time = sorted(alive, key=lambda seen: seen.at)
     nodes = {seen.report.node: seen.report for seen in in_time}
     queues = {queue: ready for seen in in_time for queue, ready in seen.process.queues.items()}
-    for name, about, value in _OF_A_NODE:
-        family = GaugeMetricFamily(f"fogactors_node_{name}", about, labels=("node",))
+    for name, description, value in _NODE_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_node_{name}", description, labels=("node",))
         for node, report in sorted(nodes.items()):
             family.add_metric((node,), value(report))
         yield family
@@ -90,12 +90,14 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
 
 def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     resident = GaugeMetricFamily("fogactors_process_resident_bytes", "Memory of the process", labels=PROCESS)
-    away = GaugeMetricFamily("fogactors_store_unavailable", "1: Redis is unavailable to the process", labels=PROCESS)
+    unavailable = GaugeMetricFamily(
+        "fogactors_store_unavailable", "1: Redis is unavailable to the process", labels=PROCESS
+    )
     stopped = GaugeMetricFamily("fogactors_process_stopped", "1: it was stopped in order", labels=PROCESS)
     blocks = CounterMetricFamily("fogactors_loop_blocks", "Times that the event loop was blocked", labels=PROCESS)
     restarts = CounterMetricFamily("fogactors_actor_restarts", "Incarnations after the first", labels=PROCESS)
     duplicates = CounterMetricFamily("fogactors_duplicate_results", "Ends of tasks that had ended", labels=PROCESS)
-    letters = CounterMetricFamily("fogactors_dead_letters", "Given up on", labels=(*PROCESS, "reason"))
+    dead_letters = CounterMetricFamily("fogactors_dead_letters", "Given up on", labels=(*PROCESS, "reason"))
     dropped = CounterMetricFamily("fogactors_runs_dropped", "Due times without a run", labels=(*PROCESS, "reason"))
     conditions = GaugeMetricFamily(
         "fogactors_cluster_conditions", "How many such conditions are seen", labels=(*PROCESS, "condition")
@@ -107,7 +109,7 @@ def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
                 conditions.add_metric((*seen.labels, condition), seen.process.cluster.get(condition, 0))
             exits.add_metric(seen.labels, seen.process.broker_exits)
         resident.add_metric(seen.labels, seen.process.resident_mb * MIB)
-        away.add_metric(seen.labels, seen.process.store_unavailable)
+        unavailable.add_metric(seen.labels, seen.process.store_unavailable)
         stopped.add_metric(seen.labels, seen.process.stopped)
         blocks.add_metric(seen.labels, seen.process.loop_blocks)
         restarts.add_metric(seen.labels, seen.process.restarts)
@@ -115,13 +117,13 @@ def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
         dropped.add_metric((*seen.labels, "missed"), seen.process.runs_missed)
         dropped.add_metric((*seen.labels, "skipped"), seen.process.runs_skipped)
         for reason in get_args(Reason):
-            letters.add_metric((*seen.labels, reason), seen.process.dead_letters.get(reason, 0))
-    yield from (resident, away, stopped, blocks, restarts, duplicates, letters, dropped, conditions, exits)
+            dead_letters.add_metric((*seen.labels, reason), seen.process.dead_letters.get(reason, 0))
+    yield from (resident, unavailable, stopped, blocks, restarts, duplicates, dead_letters, dropped, conditions, exits)
 
 
 def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
-    for name, about, value in _OF_A_TIER:
-        family = GaugeMetricFamily(f"fogactors_tier_{name}", about, labels=TIER)
+    for name, description, value in _TIER_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_tier_{name}", description, labels=TIER)
         for seen in alive:
             for load in seen.report.tiers:
                 family.add_metric((*seen.labels, load.tier), value(load))
@@ -129,8 +131,8 @@ def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
 
 
 def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
-    def counter(name: str, about: str, *more: str) -> CounterMetricFamily:
-        return CounterMetricFamily(f"fogactors_{name}", about, labels=(*QUEUE, *more))
+    def counter(name: str, description: str, *more: str) -> CounterMetricFamily:
+        return CounterMetricFamily(f"fogactors_{name}", description, labels=(*QUEUE, *more))
 
     started = counter("tasks_started", "Attempts that started")
     finished = counter("tasks_finished", "Tasks that reached their end", "state")

@@ -19,7 +19,7 @@ from fogactors.observe.http import Handler, HttpServer
 from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.health import Health
 
-TURN_S: Final = 0.5
+TICK_S: Final = 0.5
 """Seconds between two health records, and so the maximum age of a response."""
 
 
@@ -55,15 +55,15 @@ class ProbeServer(HttpServer):
         self._turned = time.monotonic()
         health.run_checks()
         super().__init__(host, port, _Handler, "fogactors probe")
-        self._timer = asyncio.get_running_loop().call_later(TURN_S, self._turn)
+        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     @property
     def silent_s(self) -> float:
         return time.monotonic() - self._turned
 
-    def _turn(self) -> None:
+    def _tick(self) -> None:
         self._turned = time.monotonic()
-        self._timer = asyncio.get_running_loop().call_later(TURN_S, self._turn)
+        self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         self.health.run_checks()
 
     def close(self) -> None:

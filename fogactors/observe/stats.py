@@ -11,8 +11,8 @@ ACCURACY: Final = 0.02
 
 _GAMMA: Final = (1 + ACCURACY) / (1 - ACCURACY)
 _LOG_GAMMA: Final = math.log(_GAMMA)
-_LEAST_S: Final = 1e-5
-_MOST_S: Final = 1e6
+_MIN_S: Final = 1e-5
+_MAX_S: Final = 1e6
 
 
 class Sketch:
@@ -31,7 +31,7 @@ class Sketch:
 
     def add(self, seconds: float) -> None:
         """Count a duration."""
-        inside = min(max(seconds, _LEAST_S), _MOST_S)
+        inside = min(max(seconds, _MIN_S), _MAX_S)
         self._buckets[math.ceil(math.log(inside) / _LOG_GAMMA)] += 1
         self.count += 1
         self.max_s = max(self.max_s, seconds)

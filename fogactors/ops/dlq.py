@@ -84,15 +84,15 @@ class Selection:
     page_size: int = 2000
     """Entries per index query. The number of queries determines how long a full listing takes."""
 
-    def matches(self, letter: ParkedLetter, now: datetime) -> bool:
+    def matches(self, dead_letter: ParkedLetter, now: datetime) -> bool:
         """Return whether the letter passes all filters."""
-        age_s = (now - letter.last).total_seconds()
+        age_s = (now - dead_letter.last).total_seconds()
         return (
-            letter.state in self.states
-            and (not self.reasons or letter.reason in self.reasons)
-            and (self.task is None or fnmatchcase(letter.name or "", self.task))
-            and (self.queue is None or fnmatchcase(letter.queue or "", self.queue))
-            and (not self.text or self.text.lower() in f"{letter.id} {letter.error}".lower())
+            dead_letter.state in self.states
+            and (not self.reasons or dead_letter.reason in self.reasons)
+            and (self.task is None or fnmatchcase(dead_letter.name or "", self.task))
+            and (self.queue is None or fnmatchcase(dead_letter.queue or "", self.queue))
+            and (not self.text or self.text.lower() in f"{dead_letter.id} {dead_letter.error}".lower())
             and (self.older_than_s is None or age_s > self.older_than_s)
             and (self.newer_than_s is None or age_s < self.newer_than_s)
         )
@@ -106,9 +106,9 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[Parked
     index, now = store.letters, store.clock.now()
     if selection.ids:
         known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
-        found = [letter for letter in known if letter is not None]
+        found = [dead_letter for dead_letter in known if dead_letter is not None]
         if found:
-            yield sorted(found, key=lambda letter: letter.offset)
+            yield sorted(found, key=lambda dead_letter: dead_letter.offset)
         return
     left, end = selection.limit, await index.position()
     if end is None:
@@ -182,7 +182,7 @@ class StreamReader:
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._close()
 
-    async def letter(self, entry: ParkedLetter) -> DeadLetter:
+    async def read(self, entry: ParkedLetter) -> DeadLetter:
         """Return the letter of an entry of the index.
 
         Raises:
@@ -198,14 +198,14 @@ class StreamReader:
                 "removes it from the index",
                 code="expired",
             )
-        letter = _letter(found)
-        if letter is None or letter.id != entry.id:
+        dead_letter = _decode_dead_letter(found)
+        if dead_letter is None or dead_letter.id != entry.id:
             raise DeadLetterMissing(
                 f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has another message at its offset; was the stream "
                 "deleted? `fogactors dlq purge` removes it from the index",
                 code="replaced",
             )
-        return letter
+        return dead_letter
 
     async def history(self, entry: ParkedLetter, end: int) -> list[HistoryEntry]:
         """Return everything that the stream has about a letter, oldest first. Reads the stream up to the offset
@@ -264,7 +264,7 @@ class StreamReader:
                 await consumer.close()
 
 
-def _letter(record: Delivery) -> DeadLetter | None:
+def _decode_dead_letter(record: Delivery) -> DeadLetter | None:
     with suppress(WireError):
         if record.type == DEAD_LETTER_TYPE:
             return decode(record.body, DeadLetter, record.content_type)
@@ -278,34 +278,36 @@ def _past(record: Delivery, id_: str) -> HistoryEntry | None:
         if record.type == UPDATE_TYPE:
             update = decode(record.body, DeadLetterUpdate, record.content_type)
             return HistoryEntry(update.at, update.state, update.generation, f"by {update.by}" if update.by else "")
-        if letter := _letter(record):
-            what = "edited" if letter.revision else "parked"
-            return HistoryEntry(letter.last, what, letter.generation, f"{letter.reason}, {brief(letter.error)}")
+        if dead_letter := _decode_dead_letter(record):
+            what = "edited" if dead_letter.revision else "parked"
+            return HistoryEntry(
+                dead_letter.last, what, dead_letter.generation, f"{dead_letter.reason}, {brief(dead_letter.error)}"
+            )
     return None
 
 
 # -- edit
 
 
-def task_of(letter: DeadLetter) -> TaskMessage:
+def task_of(dead_letter: DeadLetter) -> TaskMessage:
     """Return the letter's task. Raises `WireError` when the letter has none."""
     try:
-        return decode(letter.body, TaskMessage, letter.content_type)
+        return decode(dead_letter.body, TaskMessage, dead_letter.content_type)
     except WireError as error:
-        text = f"dead letter {letter.id!r} has no task that can be edited: {error}"
+        text = f"dead letter {dead_letter.id!r} has no task that can be edited: {error}"
         raise WireError(text) from error
 
 
-def edited(letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
+def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
     """Return the letter's next revision, with these arguments, a JSON object. All other bytes of the task stay. Raises
     `TaskArgumentError` for arguments that do not fit the `definition`."""
     if definition is not None:
         definition.decode_args(arguments)
     # The JSON is not decoded and encoded again, which could change numbers beyond 64 bits.
-    is_json = letter.content_type.partition(";")[0].strip().lower() != MSGPACK
+    is_json = dead_letter.content_type.partition(";")[0].strip().lower() != MSGPACK
     value = msgspec.Raw(arguments) if is_json else msgspec.json.decode(arguments)
-    body = amend(letter.body, {"args": value}, letter.content_type)
-    return replace(letter, body=body, revision=letter.revision + 1)
+    body = amend(dead_letter.body, {"args": value}, dead_letter.content_type)
+    return replace(dead_letter, body=body, revision=dead_letter.revision + 1)
 
 
 # -- replay, purge, export
@@ -391,7 +393,7 @@ class Operator:
     async def read(self, entry: ParkedLetter) -> DeadLetter:
         """Return the letter itself. Raises `DeadLetterMissing` when the stream no longer has it."""
         async with StreamReader(self._bus) as reader:
-            return await reader.letter(entry)
+            return await reader.read(entry)
 
     async def history(self, entry: ParkedLetter) -> list[HistoryEntry]:
         """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
@@ -428,7 +430,7 @@ class Operator:
         """Pass each letter to `write`."""
 
         async def act(reader: StreamReader, entry: ParkedLetter) -> None:
-            write(await reader.letter(entry))
+            write(await reader.read(entry))
 
         return await self._each(selection, act)
 
@@ -447,30 +449,33 @@ class Operator:
                     return self.tally
         return self.tally
 
-    async def append(self, letter: DeadLetter) -> None:
+    async def append(self, dead_letter: DeadLetter) -> None:
         """Append an edited letter to the stream. Raises `BusError`, and then nothing has changed."""
-        message = Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
+        message = Message(encode(dead_letter), type=DEAD_LETTER_TYPE, correlation_id=dead_letter.correlation_id)
         await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
 
-    async def wait_indexed(self, letter: DeadLetter, timeout: float = 5.0) -> bool:
+    async def wait_indexed(self, dead_letter: DeadLetter, timeout: float = 5.0) -> bool:
         """Wait until the index has a stored letter, and return whether it has. Until then a replay by id would use the
         old revision."""
         with anyio.move_on_after(timeout):
             while True:
-                known = await self.store.letters.get(letter.id)
-                if known is not None and (known.generation, known.revision) >= (letter.generation, letter.revision):
+                known = await self.store.letters.get(dead_letter.id)
+                if known is not None and (known.generation, known.revision) >= (
+                    dead_letter.generation,
+                    dead_letter.revision,
+                ):
                     return True
                 await anyio.sleep(0.05)
         return False
 
-    async def replay_one(self, entry: ParkedLetter, letter: DeadLetter) -> None:
+    async def replay_one(self, entry: ParkedLetter, dead_letter: DeadLetter) -> None:
         """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""
-        replay = replay_of(letter)
+        replay = replay_of(dead_letter)
         await self._publish(replay)
         if replay.is_task and self._history is not None:
-            task = replace(task_of(letter), generation=letter.generation + 1, attempt=1, not_before=None)
-            self._history.add(task, letter.origin, "queued", self.store.clock.now())
-        again = letter.generation + 1 if letter.generation != entry.generation else None
+            task = replace(task_of(dead_letter), generation=dead_letter.generation + 1, attempt=1, not_before=None)
+            self._history.add(task, dead_letter.origin, "queued", self.store.clock.now())
+        again = dead_letter.generation + 1 if dead_letter.generation != entry.generation else None
         await self._mark(entry, "replayed", replayed_as=again)
 
     async def _each(self, selection: Selection, act: Callable[[StreamReader, ParkedLetter], Awaitable[None]]) -> Tally:
@@ -517,13 +522,13 @@ class Operator:
         if now.state == "replayed" and not again:
             when = f" at {now.since:%Y-%m-%d %H:%M:%S} UTC" if now.since else ""
             raise _Skipped(f"was replayed already{when} by {now.by or 'somebody'}; --again replays it once more")
-        letter = await reader.letter(now)
-        if again and letter.task_id is not None:
+        dead_letter = await reader.read(now)
+        if again and dead_letter.task_id is not None:
             # Executors do not run a generation whose result is recorded.
-            record = await self.store.result(letter.task_id)
+            record = await self.store.result(dead_letter.task_id)
             last = max(record.generation if record is not None else 0, now.living)
-            letter = replace(letter, generation=max(last, letter.generation))
-        await self.replay_one(now, letter)
+            dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))
+        await self.replay_one(now, dead_letter)
 
     async def _mark(self, entry: ParkedLetter, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # The stream comes first: the index can be rebuilt from it.

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference
-from fogactors.config.container import OWN_MB, memory_limit_mb, narrow
+from fogactors.config.container import OWN_MB, low_memory_warning, memory_limit_mb
 from fogactors.config.settings import Settings, users_of
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable
@@ -218,10 +218,10 @@ def _kind(difference: Difference) -> Literal["timeout", "operator", "other"]:
 def missing_permission(setup: Installation) -> Iterator[Problem]:
     if setup.rights is None:
         return
-    there = {row["user"]: row for row in setup.rights}
+    existing = {row["user"]: row for row in setup.rights}
     tiers, vhost = [tier.name for tier in setup.settings.tiers], parse_hosts(setup.settings.bus.url).vhost
     for user in filter(is_on_broker, users_of(setup.settings)):
-        found = there.get(user.name)
+        found = existing.get(user.name)
         if found is None:  # an installation need not have the users of `[users]`
             continue
         wanted = permissions(user, tiers)
@@ -241,7 +241,7 @@ def missing_permission(setup: Installation) -> Iterator[Problem]:
 
 def container_too_small(setup: Installation) -> Iterator[Problem]:
     largest = setup.settings.tiers[-1]
-    if text := narrow(largest.name, largest.memory_mb, setup.limit_mb):
+    if text := low_memory_warning(largest.name, largest.memory_mb, setup.limit_mb):
         yield Problem(
             "container_too_small",
             text,

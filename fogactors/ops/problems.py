@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fogactors.messages import PRIORITIES
 from fogactors.ops.queues import WORKER, QueueState
@@ -27,15 +27,15 @@ class Problem(Struct, frozen=True):
 
     Attributes:
         code: A stable identifier of the kind of problem, for programs.
-        what: What happened, and to which thing.
-        means: What follows from it.
-        todo: The command to type, or what to do where there is none.
+        summary: What happened, and to which thing.
+        impact: What follows from it.
+        fix: The command to type, or what to do where there is none.
     """
 
     code: str
-    what: str
-    means: str
-    todo: str
+    summary: str = field(name="what")
+    impact: str = field(name="means")
+    fix: str = field(name="todo")
 
 
 def problems_of(snapshot: SystemStatus) -> list[Problem]:
@@ -105,21 +105,21 @@ def store_read_only(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
     if not store.write_error:
         return
-    means = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
+    impact = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
     if "READONLY" in store.write_error or store.role == "slave":
         yield Problem(
             "store_is_replica",
             f"the store at {store.address} is a replica",
-            means,
+            impact,
             "let [store] url lead to the master",
         )
     elif "OOM" in store.write_error or "maxmemory" in store.write_error:
         yield Problem(
-            "store_full", f"the store at {store.address} is full", means, "redis-cli CONFIG SET maxmemory SIZE"
+            "store_full", f"the store at {store.address} is full", impact, "redis-cli CONFIG SET maxmemory SIZE"
         )
     else:
         yield Problem(
-            "store_unwritable", f"the store takes no writes: {store.write_error}", means, "redis-cli INFO persistence"
+            "store_unwritable", f"the store takes no writes: {store.write_error}", impact, "redis-cli INFO persistence"
         )
 
 
@@ -196,13 +196,13 @@ def queue_full(snapshot: SystemStatus) -> Iterator[Problem]:
             continue
         is_full = queue.ready >= limit
         if queue.drops_oldest:
-            means = "Its oldest messages are lost." if is_full else "When it is full its oldest messages are lost."
+            impact = "Its oldest messages are lost." if is_full else "When it is full its oldest messages are lost."
         else:
-            means = "Submits to it fail." if is_full else "When it is full submits to it fail."
+            impact = "Submits to it fail." if is_full else "When it is full submits to it fail."
         yield Problem(
             "queue_full" if is_full else "queue_nearly_full",
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
-            f"{means} It needs more workers.",
+            f"{impact} It needs more workers.",
             _worker_command(queue, snapshot.tiers),
         )
 

@@ -61,7 +61,7 @@ ROOT: Final = "fogactors"
 
 
 def up_tree(
-    context: RoleContext, names: tuple[str, ...], tiers: tuple[str, ...], beside: tuple[str, ...] = ()
+    context: RoleContext, names: tuple[str, ...], tiers: tuple[str, ...], added_later: tuple[str, ...] = ()
 ) -> SupervisorSpec:
     """Return one tree of several roles, each of which pauses by itself while its broker is unavailable.
 
@@ -71,10 +71,10 @@ def up_tree(
         context: What the roles are given.
         names: The roles.
         tiers: Those that the executors serve.
-        beside: Services whose executors are added later. Heartbeats and reports count them, too.
+        added_later: Services whose executors are added later. Heartbeats and reports count them, too.
     """
     running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
-    running += [tier_executor.name_of(tier, service) for service in beside for tier in tiers]
+    running += [tier_executor.name_of(tier, service) for service in added_later for tier in tiers]
     executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
     context = replace(context, executors=executors, process=_process(names, running, context.service))
     children = (

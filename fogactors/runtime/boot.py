@@ -60,7 +60,9 @@ class Stopping:
                 if self.event.is_set():
                     if anyio.current_time() - self._asked < REPEAT_S:
                         continue
-                    _leave(128 + number, "stopped at once by a second signal; unfinished tasks are delivered again")
+                    _force_exit(
+                        128 + number, "stopped at once by a second signal; unfinished tasks are delivered again"
+                    )
                 print(f"fogactors: {signal.Signals(number).name}, draining; again to stop at once", file=sys.stderr)
                 self.request()
 
@@ -79,7 +81,7 @@ class Stopping:
     def _arm(self) -> None:
         text = f"did not stop within {self._budget_s:g} s; unfinished tasks are delivered again"
         # A thread, because the event loop itself may be stuck.
-        timer = threading.Timer(self._budget_s, _leave, (EXIT_STUCK, text))
+        timer = threading.Timer(self._budget_s, _force_exit, (EXIT_STUCK, text))
         timer.daemon = True
         timer.start()
 
@@ -109,8 +111,8 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
 def notify_ready() -> None:
     """Tell systemd that this process is up, if its unit asks for that."""
     if address := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices, suppress(OSError):
-            notices.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier, suppress(OSError):
+            notifier.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
 
 
 def _hide_memory() -> None:
@@ -152,7 +154,7 @@ def report(error: BaseException, *, debug: bool) -> int:
     return exit_code(error)
 
 
-def _leave(code: int, why: str) -> None:
+def _force_exit(code: int, reason: str) -> None:
     """End the process at once: a hung thread of a library would delay an orderly exit."""
-    print(f"fogactors: {why}", file=sys.stderr, flush=True)
+    print(f"fogactors: {reason}", file=sys.stderr, flush=True)
     os._exit(code)

@@ -122,8 +122,8 @@ class Clients:
                 raise
             # redis-py reports the cause only in its message, along with class names and an errno.
             text, url = str(error), urlsplit(self.settings.store.url)
-            refused = "refused" in text or "Connect call failed" in text
-            cause = "refused the connection" if refused else f"cannot be reached: {text.rpartition('Error: ')[2]}"
+            rejected = "refused" in text or "Connect call failed" in text
+            cause = "refused the connection" if rejected else f"cannot be reached: {text.rpartition('Error: ')[2]}"
             address = f"{url.hostname or 'localhost'}:{url.port or 6379}"
             raise StoreUnavailable(f"Redis at {address} {cause} ([store] url)") from error
         return self.store

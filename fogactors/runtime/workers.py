@@ -60,7 +60,7 @@ class CommandActor(Actor[Any]):
                     await process.wait()
         if self.ctx.stop_requested:
             raise StopRequested
-        raise WorkerExited(f"`fogactors {' '.join(self._words)}` ended with {_how(process.returncode)}")
+        raise WorkerExited(f"`fogactors {' '.join(self._words)}` ended with {_describe_exit(process.returncode)}")
 
 
 def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
@@ -100,7 +100,7 @@ def stop_with(parent: int) -> None:
         raise WorkerExited(f"the process {parent} that started this one is gone")
 
 
-def _how(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code is not None and code < 0:
         return signal.Signals(-code).name
     return f"exit code {code}"

@@ -53,7 +53,7 @@ class RemoteFunction(Generic[P, R, C]):
         self._calls = calls
         self._timeout = CALL_S
         self._arguments = Arguments(function)
-        self._answer = Decoder(function, lambda: function.typed("the answer", function.hint(function.returns)))
+        self._result_codec = Decoder(function, lambda: function.typed("the answer", function.hint(function.returns)))
         self.__name__: str = getattr(fn, "__name__", function.name)
         self.__doc__ = fn.__doc__
         self.__wrapped__ = fn
@@ -93,7 +93,7 @@ class RemoteFunction(Generic[P, R, C]):
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise WireError(f"call of {self.name}: {error}") from error
-        returns, started, waited_s = self._answer.ready(), anyio.current_time(), 0.0
+        returns, started, waited_s = self._result_codec.ready(), anyio.current_time(), 0.0
         while True:
             try:
                 return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)
@@ -108,9 +108,9 @@ class RemoteFunction(Generic[P, R, C]):
 
     def decode_result(self, raw: bytes) -> R:
         """Decode JSON by the function's return annotation. Raises `ValueError` if it does not match."""
-        return self._answer.decode(raw)
+        return self._result_codec.decode(raw)
 
     def ready(self) -> None:
         """Look up the types that the annotations name. Raises `ConfigError`."""
         self._arguments.ready()
-        self._answer.ready()
+        self._result_codec.ready()

@@ -55,18 +55,18 @@ ERROR_LIMIT: Final = 300
 """Characters of an error in the index. The letter has the full text."""
 
 
-async def publish_dead_letter(bus: Bus, exchange: str, letter: DeadLetter, *, timeout: float) -> None:
+async def publish_dead_letter(bus: Bus, exchange: str, dead_letter: DeadLetter, *, timeout: float) -> None:
     """Publish a dead letter to `dlx`, or to the stream. Raises `BusError`.
 
     A message of another client may be too large to be published again. Then the letter is published without its body,
     because every further try would fail, too.
     """
     try:
-        await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(letter), timeout=timeout)
+        await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(dead_letter), timeout=timeout)
     except MessageTooLarge:
-        error = letter.error or ErrorInfo(type=MessageTooLarge.__name__)
-        text = f"{error.message} (its body of {len(letter.body)} bytes was too large to be kept)".lstrip()
-        bare = replace(letter, body=b"", error=ErrorInfo(type=error.type, message=text))
+        error = dead_letter.error or ErrorInfo(type=MessageTooLarge.__name__)
+        text = f"{error.message} (its body of {len(dead_letter.body)} bytes was too large to be kept)".lstrip()
+        bare = replace(dead_letter, body=b"", error=ErrorInfo(type=error.type, message=text))
         await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(bare), timeout=timeout)
 
 
@@ -75,8 +75,8 @@ async def publish_update(bus: Bus, update: DeadLetterUpdate, *, timeout: float) 
     await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(update), type=UPDATE_TYPE), timeout=timeout)
 
 
-def _as_message(letter: DeadLetter) -> Message:
-    return Message(encode(letter), type=DEAD_LETTER_TYPE, correlation_id=letter.correlation_id)
+def _as_message(dead_letter: DeadLetter) -> Message:
+    return Message(encode(dead_letter), type=DEAD_LETTER_TYPE, correlation_id=dead_letter.correlation_id)
 
 
 def from_task(
@@ -142,28 +142,28 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
     # From the reason, not from the broker's count: whether a dead letter carries that depends on the version, and in
     # `dlq` it goes on with each crash of a reaper.
     runs = {"delivery_limit": TASK_DELIVERY_LIMIT + 1, "rejected": 1}.get(death.reason if death else "", 0)
-    letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
-    letter.origin = death.queue if death else task.origin
-    letter.worker = worker
-    return letter
+    dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
+    dead_letter.origin = death.queue if death else task.origin
+    dead_letter.worker = worker
+    return dead_letter
 
 
-def result_of(letter: DeadLetter) -> TaskResult | None:
+def result_of(dead_letter: DeadLetter) -> TaskResult | None:
     """Return the result that a dead letter means for its task; `None` if the message was no task."""
-    if letter.task_id is None:
+    if dead_letter.task_id is None:
         return None
     return TaskResult(
-        task_id=letter.task_id,
-        name=letter.name or "",
-        state=_FINAL_STATE.get(letter.reason, "failed"),
-        generation=letter.generation,
-        error=letter.error,
-        attempts=letter.attempts,
-        worker=letter.worker,
-        created=letter.first,
-        finished=letter.last,
-        correlation_id=letter.correlation_id,
-        traceparent=letter.traceparent,
+        task_id=dead_letter.task_id,
+        name=dead_letter.name or "",
+        state=_FINAL_STATE.get(dead_letter.reason, "failed"),
+        generation=dead_letter.generation,
+        error=dead_letter.error,
+        attempts=dead_letter.attempts,
+        worker=dead_letter.worker,
+        created=dead_letter.first,
+        finished=dead_letter.last,
+        correlation_id=dead_letter.correlation_id,
+        traceparent=dead_letter.traceparent,
     )
 
 
@@ -185,10 +185,10 @@ def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | 
     info = error_info(error)
     try:
         task = decode(delivery.body, TaskMessage, delivery.content_type)
-        letter = from_task(task, delivery, "rejected", info, attempts=task.attempt, at=at)
-        letter.worker = worker
-        encode(letter)
-        return letter
+        dead_letter = from_task(task, delivery, "rejected", info, attempts=task.attempt, at=at)
+        dead_letter.worker = worker
+        encode(dead_letter)
+        return dead_letter
     except Exception:  # it is no task, or its fields caused the error
         return _from_bytes(delivery, "rejected", info, at, worker)
 
@@ -232,8 +232,8 @@ class DlqPolicy:
     max_replays: Annotated[int, Meta(ge=0, le=1000)] = 1
     retention_s: Delay = 0.0
 
-    def replays(self, letter: DeadLetter) -> bool:
-        return self.replay_after_s > 0 and letter.generation < self.max_replays
+    def replays(self, dead_letter: DeadLetter) -> bool:
+        return self.replay_after_s > 0 and dead_letter.generation < self.max_replays
 
     def purges(self, entry: ParkedLetter, now: datetime) -> bool:
         return self.retention_s > 0 and now - entry.last >= timedelta(seconds=self.retention_s)
@@ -280,14 +280,14 @@ class Replay:
         return self.message.type == _TASK
 
 
-def replay_of(letter: DeadLetter, *, not_before: datetime | None = None, now: datetime | None = None) -> Replay:
+def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, now: datetime | None = None) -> Replay:
     """Return the message that replays a dead letter, as the next generation of its task.
 
     The task gets all its attempts again, and no deadline. Its other fields stay, also those of a newer version. A
     message that is no task is published unchanged.
 
     Args:
-        letter: the dead letter.
+        dead_letter: the dead letter.
         not_before: the earliest start. A message that is no task waits for one delay only, because it cannot carry its
             start time.
         now: the time of day, to choose the delay. Without it the shortest delay is used, and the executor delays the
@@ -296,17 +296,17 @@ def replay_of(letter: DeadLetter, *, not_before: datetime | None = None, now: da
     Raises:
         FogError: the letter has no body, or its queue is not known.
     """
-    if not letter.body:
-        raise FogError(f"dead letter {letter.id!r} cannot be replayed: it holds no body")
-    task = _task(letter)
-    origin = letter.origin or (task.origin if task is not None else None)
+    if not dead_letter.body:
+        raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: it holds no body")
+    task = _task(dead_letter)
+    origin = dead_letter.origin or (task.origin if task is not None else None)
     if not origin:
-        raise FogError(f"dead letter {letter.id!r} cannot be replayed: the queue that it came from is not known")
-    body = letter.body
+        raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: the queue that it came from is not known")
+    body = dead_letter.body
     rest_s = (not_before - now).total_seconds() if not_before is not None and now is not None else 0.0
     if task is not None:
         changes: dict[str, Any] = {
-            "generation": letter.generation + 1,
+            "generation": dead_letter.generation + 1,
             "attempt": 1,
             "crashes": 0,
             "unknown_s": 0,
@@ -315,12 +315,12 @@ def replay_of(letter: DeadLetter, *, not_before: datetime | None = None, now: da
             "not_before": not_before,
             "wait_s": rest_s or None,
         }
-        body = amend(body, changes, letter.content_type)
+        body = amend(body, changes, dead_letter.content_type)
     message = Message(
         body,
         type=_TASK if task is not None else "",
-        content_type=letter.content_type,
-        correlation_id=letter.correlation_id,
+        content_type=dead_letter.content_type,
+        correlation_id=dead_letter.correlation_id,
     )
     if task is not None and not_before is None and origin.startswith(_TASK_QUEUES):
         return Replay(TASKS, origin.removeprefix(_TASK_QUEUES), message)
@@ -329,32 +329,32 @@ def replay_of(letter: DeadLetter, *, not_before: datetime | None = None, now: da
     return Replay(retry_exchange(step_for(rest_s, RETRY_STEPS_S)), key, message)
 
 
-def _task(letter: DeadLetter) -> TaskMessage | None:
+def _task(dead_letter: DeadLetter) -> TaskMessage | None:
     try:
-        return decode(letter.body, TaskMessage, letter.content_type)
+        return decode(dead_letter.body, TaskMessage, dead_letter.content_type)
     except WireError:
         return None
 
 
-def entry_of(letter: DeadLetter, offset: int) -> ParkedLetter:
+def entry_of(dead_letter: DeadLetter, offset: int) -> ParkedLetter:
     """Return the index entry of the letter at `offset` in the stream."""
     return ParkedLetter(
-        id=letter.id,
+        id=dead_letter.id,
         offset=offset,
-        reason=letter.reason,
-        name=letter.name,
-        task_id=letter.task_id,
-        generation=letter.generation,
-        revision=letter.revision,
-        queue=letter.origin,
-        error=" ".join(brief(letter.error).split())[:ERROR_LIMIT],
-        attempts=letter.attempts,
-        worker=letter.worker,
-        size=len(letter.body),
-        first=letter.first,
-        last=letter.last,
-        correlation_id=letter.correlation_id,
-        traceparent=letter.traceparent,
+        reason=dead_letter.reason,
+        name=dead_letter.name,
+        task_id=dead_letter.task_id,
+        generation=dead_letter.generation,
+        revision=dead_letter.revision,
+        queue=dead_letter.origin,
+        error=" ".join(brief(dead_letter.error).split())[:ERROR_LIMIT],
+        attempts=dead_letter.attempts,
+        worker=dead_letter.worker,
+        size=len(dead_letter.body),
+        first=dead_letter.first,
+        last=dead_letter.last,
+        correlation_id=dead_letter.correlation_id,
+        traceparent=dead_letter.traceparent,
     )
 
 

@@ -76,15 +76,15 @@ class StepStore:
 
 
 async def _with_retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
-    why = "it is silent"
+    reason = "it is silent"
     with anyio.move_on_after(wait_s):
         while True:
             try:
                 return await call()
             except StoreUnavailable as error:
-                why = str(error)
+                reason = str(error)
             await anyio.sleep(RETRY_S)
-    raise StoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {why}")
+    raise StoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")
 
 
 class Step:

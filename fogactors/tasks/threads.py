@@ -44,7 +44,7 @@ class ThreadCall:
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
         self._state: Literal["new", "running", "ended", "dropped"] = "new"
-        self._on_end: Callable[[], None] | None = None
+        self._on_exit: Callable[[], None] | None = None
         self._value: Any = None
         self._error: BaseException | None = None
         """The thread's exception. It is cleared once raised or abandoned, to break a reference cycle."""
@@ -54,7 +54,7 @@ class ThreadCall:
     @property
     def is_abandoned(self) -> bool:
         """Return whether nobody waited for the end of the call any more."""
-        return self._on_end is not None
+        return self._on_exit is not None
 
     def run(self) -> None:
         """Call the function, unless the call was abandoned before it began."""
@@ -70,11 +70,11 @@ class ThreadCall:
             self._error = error
         with self._lock:
             self._state = "ended"
-            on_end = self._on_end
-        if on_end is not None:
+            on_exit = self._on_exit
+        if on_exit is not None:
             self._error = None
             with suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(on_end)
+                self._loop.call_soon_threadsafe(on_exit)
 
     def abandon(self, on_abandoned: Callable[[], Callable[[], None]]) -> bool:
         """Stop waiting for the call. Return whether it runs on; a call that has not begun never will.
@@ -83,7 +83,7 @@ class ThreadCall:
         """
         with self._lock:
             if self._state == "running":
-                self._on_end = on_abandoned()
+                self._on_exit = on_abandoned()
                 if self.scope is not None:
                     self.scope.cancel()
                 return True
@@ -115,7 +115,7 @@ class ThreadPool:
         """`None` ends one thread."""
         self._threads: set[asyncio.Task[None]] = set()
         self._free = 0
-        self._ended: deque[asyncio.Future[None]] = deque()
+        self._finished: deque[asyncio.Future[None]] = deque()
         self._will_wake = False
 
     async def run(self, thread: ThreadCall) -> None:
@@ -169,7 +169,7 @@ class ThreadPool:
             context.run(thread.run)
             if thread.is_abandoned:
                 return
-            self._ended.append(done)
+            self._finished.append(done)
             del call, context, thread, done  # or they would live until the next call
             if not self._will_wake:  # once for all that end until the loop comes to it
                 self._will_wake = True
@@ -182,8 +182,8 @@ class ThreadPool:
 
     def _wake(self) -> None:
         self._will_wake = False  # before looking, so that nothing is missed
-        while self._ended:
-            done = self._ended.popleft()
+        while self._finished:
+            done = self._finished.popleft()
             self._free += 1
             if not done.done():
                 done.set_result(None)

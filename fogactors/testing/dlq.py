@@ -81,13 +81,13 @@ class DeadLetters(Sequence[DeadLetter]):
         for message in self._broker.read(DLQ_STREAM):
             if message.type != DEAD_LETTER_TYPE:
                 continue  # the fate of a letter
-            letter = decode(message.body, DeadLetter, message.content_type)
-            known = letters.get((letter.id, letter.generation))
-            if known is None or letter.revision > known.revision:
-                letters[letter.id, letter.generation] = letter
+            dead_letter = decode(message.body, DeadLetter, message.content_type)
+            known = letters.get((dead_letter.id, dead_letter.generation))
+            if known is None or dead_letter.revision > known.revision:
+                letters[dead_letter.id, dead_letter.generation] = dead_letter
         return list(letters.values())
 
 
-def _brief(letter: DeadLetter) -> str:
-    error = "" if letter.error is None else f" ({letter.error.type}: {letter.error.message})"
-    return f"{letter.name or letter.id} {letter.reason}{error}"
+def _brief(dead_letter: DeadLetter) -> str:
+    error = "" if dead_letter.error is None else f" ({dead_letter.error.type}: {dead_letter.error.message})"
+    return f"{dead_letter.name or dead_letter.id} {dead_letter.reason}{error}"

@@ -90,8 +90,8 @@ async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -
 
 async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
-        row, letter = await monitor.index.task(id_), await monitor.store.letters.get(id_)
-        generation = letter.living if letter else 0
+        row, dead_letter = await monitor.index.task(id_), await monitor.store.letters.get(id_)
+        generation = dead_letter.living if dead_letter else 0
         # The store forgets a result long before the history does, and would then take the cancellation.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has ended already: {row['state']}")
@@ -152,7 +152,7 @@ async def _tasks(states: Sequence[str], monitor: Monitor, query: Query) -> list[
     return await monitor.index.ids(parsed(query, TaskFilter), monitor.now(), states)
 
 
-async def _letters(monitor: Monitor, query: Query) -> list[str]:
+async def _dead_letters(monitor: Monitor, query: Query) -> list[str]:
     selection = parsed(query, DeadLetterFilter).selection(monitor.now())
     return [each.id async for batch in find(monitor.store, selection) for each in batch]
 
@@ -183,14 +183,14 @@ ACTIONS: Final = {
         partial(_tasks, _OPEN),
     ),
     "replay-tasks": Action("Replay", "failed task", _REPLAYED, "/tasks", _replay, partial(_tasks, FAILURES)),
-    "replay": Action("Replay", "dead letter", _REPLAYED, "/letters", _replay, _letters),
+    "replay": Action("Replay", "dead letter", _REPLAYED, "/letters", _replay, _dead_letters),
     "purge": Action(
         "Purge",
         "dead letter",
         "A purged letter can never be replayed. Its task stays in the history as failed.",
         "/letters",
         partial(_on_dead_letters, Operator.purge),
-        _letters,
+        _dead_letters,
     ),
     "pause-queues": Action(
         "Pause",
@@ -272,12 +272,12 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     entry = await operator.get(form.get("id", ""))
     if (entry.state, f"{entry.generation}.{entry.revision}") != ("parked", form.get("version")):
         raise ConfigError(f"dead letter {entry.id!r} was replayed or edited meanwhile; nothing was changed")
-    letter = await operator.read(entry)
-    task = task_of(letter)
+    dead_letter = await operator.read(entry)
+    task = task_of(dead_letter)
     try:
         args = monitor.redactor.restored(task.name, form.get("args", "").encode(), bytes(task.args))
         by_name = msgspec.json.decode(args, type=dict[str, Raw])
-        new = edited(letter, msgspec.json.format(args, indent=-1))
+        new = edited(dead_letter, msgspec.json.format(args, indent=-1))
     except BAD_VALUE as error:
         raise ConfigError(f"cannot use these arguments: {reason(error)}") from None
     known = [each for each in signatures.values() if each.name == task.name]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.config.container import memory_limit_mb, narrow, task_memory_mb
+from fogactors.config.container import low_memory_warning, memory_limit_mb, task_memory_mb
 from tests.support.errors import Mentions
 
 MIB = 1 << 20
@@ -52,5 +52,5 @@ def test_tasks_share_what_the_executor_leaves_of_its_container(asked_mb, limit_m
 
 
 def test_an_executor_says_that_its_container_is_too_small_for_its_tier():
-    assert narrow("heavy", 1024, None) == narrow("heavy", 1024, 1216) == ""
-    assert narrow("heavy", 1024, 1215) == Mentions(1216)
+    assert low_memory_warning("heavy", 1024, None) == low_memory_warning("heavy", 1024, 1216) == ""
+    assert low_memory_warning("heavy", 1024, 1215) == Mentions(1216)

@@ -27,7 +27,7 @@ def env(fog):
     return made
 
 
-def whole(*names: str, **changed) -> tuple[list, list]:
+def is_converged(*names: str, **changed) -> tuple[list, list]:
     found = [service(name, **changed) for name in names]
     return found, [task(each) for each in found]
 
@@ -41,7 +41,7 @@ def empty_swarm(client) -> None:
 
 def test_deploy_makes_secrets_and_hands_docker_the_files_and_variables_but_no_password(fog, client, env):
     empty_swarm(client)
-    on_services(client, ([], []), whole(*NAMES))
+    on_services(client, ([], []), is_converged(*NAMES))
     code, out, err = fog("deploy", "--file", STACK)
     assert (code, err) == (0, "")
     assert out.startswith("Creating network fog-network\n")
@@ -69,14 +69,14 @@ def test_a_first_deploy_on_nodes_that_cannot_carry_it_is_refused(fog, client, en
     assert code == 2
     assert err == (Mentions("m1", "19.3.1", "20.10", 5, "make doctor", "--no-doctor"))
     assert client.calls("secret create") == client.calls("stack deploy") == []
-    on_services(client, ([], []), whole(*NAMES))
+    on_services(client, ([], []), is_converged(*NAMES))
     assert fog("deploy", "--file", STACK, "--no-doctor")[0] == 0
 
 
 def test_a_host_that_is_down_does_not_keep_a_change_from_the_others(fog, client, env):
     empty_swarm(client)
     on_nodes(client, node("m1", manager=True, ready=False))
-    on_services(client, whole(*NAMES))
+    on_services(client, is_converged(*NAMES))
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
     assert err == Mentions("error", "m1", "drained")
@@ -84,7 +84,7 @@ def test_a_host_that_is_down_does_not_keep_a_change_from_the_others(fog, client,
 
 def test_deploy_adds_passwords_that_the_file_lacks(fog, client):
     empty_swarm(client)
-    on_services(client, ([], []), whole(*NAMES))
+    on_services(client, ([], []), is_converged(*NAMES))
     Path(".env").write_text("REDIS_PASS=kX9-w2-0123456789\n")
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
@@ -107,7 +107,7 @@ def test_deploy_refuses_placeholders_before_it_does_anything(fog, client, env, v
 
 def test_deploy_refuses_another_cookie_while_brokers_run(fog, client, env):
     empty_swarm(client)
-    on_services(client, whole("rabbitmq1", secrets={"erlang_cookie": "fog_erlang_cookie_00000000"}))
+    on_services(client, is_converged("rabbitmq1", secrets={"erlang_cookie": "fog_erlang_cookie_00000000"}))
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 2
     assert err == Mentions("fogactors:", "fog_erlang_cookie_00000000")
@@ -128,7 +128,7 @@ def test_deploy_keeps_what_was_scaled(fog, client, env):
 
 def test_deploy_with_tls_needs_the_certificates(fog, client, env, monkeypatch, tmp_path):
     empty_swarm(client)
-    on_services(client, ([], []), whole("a"))
+    on_services(client, ([], []), is_converged("a"))
     (tmp_path / "stack.yml").write_text("services: {a: {image: x}}\n")
     (tmp_path / "tls.yml").write_text("secrets: {tls_ca: {external: true}, tls_cert: {}, tls_key: {}}\n")
     monkeypatch.setenv("FOG_TLS", "on")
@@ -164,7 +164,7 @@ def test_a_task_of_before_the_update_does_not_count(client):
     new = service("redis", image="redis:2", update="updating")
     on_services(client, ([new], [task(new, image="redis:1")]))
     (state,) = service_states(Docker(), "fog")
-    assert (state.running, state.wanted, state.whole, state.hosts) == (0, 1, False, ("m1",))
+    assert (state.running, state.wanted, state.is_converged, state.hosts) == (0, 1, False, ("m1",))
 
 
 def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
@@ -184,7 +184,7 @@ def test_the_wait_ends_when_all_are_up_and_tells_what_it_waits_for(client):
         Mentions("redis", "0/1", "updating"),
         Mentions("redis", "0/1", "no space left"),
     ]
-    assert (str(state), state.whole) == ("redis 1/1", True)
+    assert (str(state), state.is_converged) == ("redis 1/1", True)
 
 
 def test_the_wait_ends_with_what_is_missing(client):
@@ -195,20 +195,20 @@ def test_the_wait_ends_with_what_is_missing(client):
 
 
 def test_the_wait_ends_at_once_when_docker_has_given_the_update_up(client):
-    on_services(client, whole("redis", update="rollback_completed"))
+    on_services(client, is_converged("redis", update="rollback_completed"))
     with raises(DockerFailed, "redis", "1/1", "rollback_completed"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 600)
 
 
 def test_managers_that_choose_a_leader_are_waited_for(client):
-    on_services(client, whole("redis"))
+    on_services(client, is_converged("redis"))
     client.on("service ls", err="The swarm does not have a leader.", code=1)
     with raises(DockerFailed, 0.05, "docker service ls", "does not have a leader"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
 
 
 def test_status_says_what_is_wrong_and_exits_1(fog, client):
-    on_services(client, whole("redis"))
+    on_services(client, is_converged("redis"))
     code, out, err = fog("status", "--json")
     assert (code, err) == (0, "")
     assert json.loads(out)[0] | {"name": "redis", "running": 1, "hosts": ["m1"]} == json.loads(out)[0]

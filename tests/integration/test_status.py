@@ -43,7 +43,7 @@ def alone(own: Own, tmp_path) -> Iterator[Fog]:
 async def found(services: Services) -> list[str]:
     bus = BusSettings(url=services.amqp_url, management_url=services.management_url)
     snapshot = await read_status(Settings(bus=bus, store=StoreSettings(url=services.redis_url)))
-    return [f"{problem.code} {problem.what}" for problem in problems_of(snapshot)]
+    return [f"{problem.code} {problem.summary}" for problem in problems_of(snapshot)]
 
 
 async def see(services: Services, data: object, *, ends: bool = False) -> None:

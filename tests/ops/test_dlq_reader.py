@@ -38,7 +38,7 @@ async def test_forwards_it_is_one_consumer_however_scattered():
         bus = Counting(here.bus)
         async with StreamReader(bus) as reader:
             for entry in entries(letters)[3::100]:
-                assert (await reader.letter(entry)).id == entry.id
+                assert (await reader.read(entry)).id == entry.id
         assert bus.opened == [3]
         assert here.broker.depths()[DLQ_STREAM].unsettled == 0
         assert here.broker.depths()[DLQ_STREAM].consumers == 0
@@ -51,7 +51,7 @@ async def test_a_wide_gap_is_jumped_and_backwards_works_too():
         bus, known = Counting(here.bus), entries(letters)
         async with StreamReader(bus) as reader:
             for n in (0, 600, 601, 5, 5):
-                assert (await reader.letter(known[n])).id == f"a-{n}"
+                assert (await reader.read(known[n])).id == f"a-{n}"
         assert bus.opened == [0, 600, 5, 5]
 
 
@@ -66,9 +66,9 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
         async with StreamReader(bus) as reader:
             for entry in known[:6]:
                 with raises(DeadLetterMissing, code="expired"):
-                    await reader.letter(entry)
+                    await reader.read(entry)
             for _ in range(2):
-                assert (await reader.letter(known[6])).id == "a-6"
+                assert (await reader.read(known[6])).id == "a-6"
         assert bus.opened == [0, 6]
 
 
@@ -78,20 +78,20 @@ async def test_another_message_in_its_place_is_not_taken_for_it(other):
         await here.bus.publish(DLQ_STREAM, "", Message(b"{}")) if other is None else await here.park(other)
         async with StreamReader(here.bus) as reader:
             with raises(DeadLetterMissing, code="replaced"):
-                await reader.letter(entry_of(letter_of("a"), 0))
+                await reader.read(entry_of(letter_of("a"), 0))
 
 
 async def test_an_offset_that_never_comes_is_not_waited_for_without_end():
     async with desk() as here, StreamReader(here.bus, timeout=0.1) as reader:
         with anyio.fail_after(5), raises(BusUnavailable, 7):
-            await reader.letter(entry_of(letter_of("a"), 7))
+            await reader.read(entry_of(letter_of("a"), 7))
 
 
 async def test_a_lost_connection_is_an_error_at_once():
     async with desk() as here, StreamReader(here.bus) as reader, anyio.create_task_group() as tasks:
         tasks.start_soon(cut, here)
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="cut by the test"):
-            await reader.letter(entry_of(letter_of("a"), 0))
+            await reader.read(entry_of(letter_of("a"), 0))
 
 
 async def cut(here):

@@ -18,7 +18,7 @@ GOOD = replace(WELL, store=replace(WELL.store, eviction="noeviction", append_onl
 def told(**changed) -> list[str]:
     """Return what was found, and what to do about it."""
     setup = replace(Installation(settings=SETTINGS, snapshot=GOOD), **changed)
-    return [f"{finding.code} {finding.what} > {finding.todo}" for finding in findings_of(setup)]
+    return [f"{finding.code} {finding.summary} > {finding.fix}" for finding in findings_of(setup)]
 
 
 def with_store(**changed) -> list[str]:

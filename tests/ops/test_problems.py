@@ -30,7 +30,7 @@ WELL = SystemStatus(
 
 def told(**changed) -> list[str]:
     """Return what was found, and what to do about it."""
-    return [f"{problem.code} {problem.what} > {problem.todo}" for problem in problems_of(replace(WELL, **changed))]
+    return [f"{problem.code} {problem.summary} > {problem.fix}" for problem in problems_of(replace(WELL, **changed))]
 
 
 def with_queue(name: str, ready: int, consumers: int = 0, *beats: Heartbeat, **more) -> list[str]:
@@ -67,7 +67,7 @@ def test_a_fogactors_up_that_cannot_write_is_told():
 def test_status_names_a_stopped_cluster_member():
     nodes = tuple(BrokerNode(name=name, running=name != "r2") for name in ("r1", "r2", "r3"))
     [problem] = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes)))
-    assert problem.what == Mentions("r2", 2, 3)
+    assert problem.summary == Mentions("r2", 2, 3)
     assert problem.code == "member_down"
 
 
@@ -132,7 +132,7 @@ def test_a_queue_near_its_limit_says_what_happens_then():
 def test_events_that_are_lost_are_told():
     queue = QueueState(name="events.mail.order.paid", ready=10, consumers=1, max_length=10, drops_oldest=True)
     [problem] = problems_of(replace(WELL, queues=Queues(queues=(REAPED, queue))))
-    assert (problem.code, problem.means) == ("queue_full", Mentions("oldest"))
+    assert (problem.code, problem.impact) == ("queue_full", Mentions("oldest"))
 
 
 def test_results_that_wait_without_a_reaper_need_one():
@@ -143,8 +143,8 @@ def test_results_that_wait_without_a_reaper_need_one():
 def test_nobody_reaps_dead_letters():
     queue = QueueState(name="dlq", ready=2, consumers=0)
     [problem] = problems_of(replace(WELL, queues=Queues(queues=(queue,))))
-    assert (problem.code, problem.todo) == ("no_reaper", "fogactors run dlq-reaper")
-    assert problem.means == Mentions(2)
+    assert (problem.code, problem.fix) == ("no_reaper", "fogactors run dlq-reaper")
+    assert problem.impact == Mentions(2)
 
 
 def test_dead_letters_are_told_with_the_last_error():

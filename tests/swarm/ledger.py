@@ -122,10 +122,10 @@ def runs_of(entries: Iterable[Entry], traces: Iterable[tuple[int, float]], since
     )
 
 
-def silences(entries: Iterable[Entry], queue_totals: Iterable[str], since: float, until: float) -> dict[str, float]:
+def silences(entries: Iterable[Entry], queues: Iterable[str], since: float, until: float) -> dict[str, float]:
     """The longest time without a confirm between two moments, in seconds, for each lane: how long nobody could be sure
     of a publish to it. A lane that got no confirm at all was silent all the time."""
-    times: dict[str, list[float]] = {lane: [since] for lane in queue_totals}
+    times: dict[str, list[float]] = {lane: [since] for lane in queues}
     for entry in sorted(entries, key=lambda entry: entry.confirmed):
         if since <= entry.confirmed <= until and entry.lane in times:
             times[entry.lane].append(entry.confirmed)

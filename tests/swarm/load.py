@@ -56,7 +56,7 @@ class Load:
         self._held_back = 0
         self._last_error = ""
         self.refusals = Refusals()
-        self.queue_totals: dict[str, TaskDef[[str, int], int]] = {
+        self.queues: dict[str, TaskDef[[str, int], int]] = {
             task_queue(priority, tier, tiers[0]): touch.options(priority=priority, tier=tier)
             for tier in tiers
             for priority in PRIORITIES
@@ -70,10 +70,10 @@ class Load:
                 due = 0.0
                 began = anyio.current_time()
                 while not (self._folder / "stop").exists():
-                    due_now = (anyio.current_time() - began) * self._rate / len(self.queue_totals)
+                    due_now = (anyio.current_time() - began) * self._rate / len(self.queues)
                     while due < due_now:
                         due += 1
-                        for lane in self.queue_totals:
+                        for lane in self.queues:
                             if self._in_flight[lane] < IN_FLIGHT:
                                 publishes.start_soon(self._publish, lane)
                             else:
@@ -110,7 +110,7 @@ class Load:
     async def _submit(self, lane: str, number: int) -> Handle[int]:
         """As the docs tell an application. Raises FogError: it, or where it is to be tried again the second try."""
         try:
-            return await self._submitter.submit(self.queue_totals[lane], self._folder.name, number)
+            return await self._submitter.submit(self.queues[lane], self._folder.name, number)
         except BusError as error:
             if not self._again or error.unsent is None:
                 raise
@@ -156,9 +156,9 @@ class Check:
 
     async def _read_ends(self, entries: list[Entry], in_a_row: int) -> None:
         """Lane by lane, in the order of their confirms. To ask for all of a backlog takes from those who run it."""
-        queue_totals: dict[str, list[str]] = {}
+        queues: dict[str, list[str]] = {}
         for entry in entries:
-            queue_totals.setdefault(entry.lane, []).append(entry.id)
+            queues.setdefault(entry.lane, []).append(entry.id)
 
         async def reader(ids: list[str]) -> None:
             missed = 0
@@ -175,7 +175,7 @@ class Check:
                     self.waits[task_id] = (result.started - result.created).total_seconds()
 
         async with anyio.create_task_group() as readers:
-            for ids in queue_totals.values():
+            for ids in queues.values():
                 readers.start_soon(reader, ids)
 
 

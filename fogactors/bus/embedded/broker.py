@@ -142,8 +142,8 @@ class MemoryBroker:
         topology = log.topology()
 
         def is_ours(each: Exchange | Queue) -> bool:
-            there = (self._exchanges if isinstance(each, Exchange) else self._queues).get(each.name)
-            return there is None or there.type == each.type  # otherwise this version has it with another type
+            existing = (self._exchanges if isinstance(each, Exchange) else self._queues).get(each.name)
+            return existing is None or existing.type == each.type  # otherwise this version has it with another type
 
         exchanges, queues = filter(is_ours, topology.exchanges), filter(is_ours, topology.queues)
         self.declare(Topology(tuple(exchanges), tuple(queues), families=topology.families))
@@ -201,12 +201,12 @@ class MemoryBroker:
         """
         new = self._new(topology)
         for exchange in topology.exchanges:
-            there = self._exchanges.get(exchange.name)
-            if there is None:
+            existing = self._exchanges.get(exchange.name)
+            if existing is None:
                 kind = HeadersRouter if exchange.type == "headers" else Router
-                there = self._exchanges[exchange.name] = kind(exchange, auto_delete=auto_delete)
-            if there.type != exchange.type:
-                raise TopologyMismatch(f"exchange {exchange.name!r} is {there.type}, not {exchange.type}")
+                existing = self._exchanges[exchange.name] = kind(exchange, auto_delete=auto_delete)
+            if existing.type != exchange.type:
+                raise TopologyMismatch(f"exchange {exchange.name!r} is {existing.type}, not {exchange.type}")
         self._families += [each for each in topology.families if each not in self._families]
         for queue in topology.queues:
             found = self._queues.get(queue.name)
@@ -488,8 +488,8 @@ class MemoryBroker:
         """Create a queue for this connection only, and return its name. An empty name lets the broker choose one."""
         name = name or f"amq.gen-{next(self._ids)}"
         routes = [(self._exchange(exchange), key) for exchange, key in bindings]
-        there = self._queues.get(name)
-        if there is None:
+        existing = self._queues.get(name)
+        if existing is None:
             self._queues[name] = self._create_queue(Queue(name, policy=policy or Policy()), owner=connection)
             connection.exclusive.append(name)
         elif name not in connection.exclusive:

@@ -79,7 +79,7 @@ class _Held:
     """An entry of `dlq` and how far it has come. After a refusal its steps go on from there."""
 
     delivery: Delivery
-    letter: DeadLetter | None = None
+    dead_letter: DeadLetter | None = None
     finished: bool = False
     stored: bool = False
     update: DeadLetterUpdate | None = None
@@ -129,45 +129,47 @@ class DLQReaper(ConsumerActor):
     async def _reap(self, held: _Held) -> None:
         """Take the steps in the module's table. Raises `BusError` if a publish fails."""
         delivery = held.delivery
-        letter = held.letter = held.letter or self._read(delivery)
+        dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
-            result = result_of(letter)
+            result = result_of(dead_letter)
             if result is not None:
                 await self._finish(result, reply_to_of(delivery))
             held.finished = True
             if result is not None and self._history is not None:
                 task = decode(delivery.body, TaskMessage, delivery.content_type)
-                self._history.add(task, letter.origin, result.state, result.finished, error=result.error)
+                self._history.add(task, dead_letter.origin, result.state, result.finished, error=result.error)
         if not held.stored:
-            await self._store_dead_letter(letter)
+            await self._store_dead_letter(dead_letter)
             held.stored = True
             if dead_lettered_by_broker:  # an executor has emitted this event itself
-                self.ctx.emit(dead_lettered(letter, self._worker))
-        if self._dlq.policy(letter.reason).replays(letter):
-            await self._replay(held, letter)
+                self.ctx.emit(dead_lettered(dead_letter, self._worker))
+        if self._dlq.policy(dead_letter.reason).replays(dead_letter):
+            await self._replay(held, dead_letter)
         await delivery.ack()
 
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()
-        letter = from_delivery(delivery, now, self._worker)
+        dead_letter = from_delivery(delivery, now, self._worker)
         # The writer's clock may be wrong by years, and then the letter would be forgotten at once or never.
-        keep_s = self._dlq.policy(letter.reason).retention_s or self._dlq.retention_s
-        if not 0 <= (now - letter.last).total_seconds() < keep_s:
-            letter.last = now
-        return letter
+        keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s
+        if not 0 <= (now - dead_letter.last).total_seconds() < keep_s:
+            dead_letter.last = now
+        return dead_letter
 
     async def _store_bytes(self, held: _Held, error: Exception) -> None:
         if not held.stored:
-            letter = unhandled(held.delivery, error, self._now(), self._worker)
-            await self._store_dead_letter(letter)
-            self.ctx.emit(dead_lettered(letter, self._worker))
+            dead_letter = unhandled(held.delivery, error, self._now(), self._worker)
+            await self._store_dead_letter(dead_letter)
+            self.ctx.emit(dead_lettered(dead_letter, self._worker))
         await held.delivery.ack()
 
-    async def _store_dead_letter(self, letter: DeadLetter) -> None:
-        await self._publish(DLQ_STREAM, letter)
+    async def _store_dead_letter(self, dead_letter: DeadLetter) -> None:
+        await self._publish(DLQ_STREAM, dead_letter)
         self.ctx.emit(
-            DeadLetterStored(at=self._now(), worker=self._worker, dead_letter_id=letter.id, reason=letter.reason)
+            DeadLetterStored(
+                at=self._now(), worker=self._worker, dead_letter_id=dead_letter.id, reason=dead_letter.reason
+            )
         )
 
     async def _finish(self, result: TaskResult, reply_to: str | None) -> None:
@@ -185,53 +187,57 @@ class DLQReaper(ConsumerActor):
 
     # -- replay by policy
 
-    async def _replay(self, held: _Held, letter: DeadLetter) -> None:
+    async def _replay(self, held: _Held, dead_letter: DeadLetter) -> None:
         """Republish the task, or leave it in the stream if it cannot be replayed. Raises `BusError`."""
         if held.update is None:
-            replay = self._replay_of(letter)
+            replay = self._replay_of(dead_letter)
             if replay is None:
                 return
             # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
-            known = await self._breaker.try_call(self._store.letters.get, letter.id)
-            if known is not None and known.generation > letter.generation:
+            known = await self._breaker.try_call(self._store.letters.get, dead_letter.id)
+            if known is not None and known.generation > dead_letter.generation:
                 return
             at, by = self._now(), self._worker
-            record = await self._breaker.try_call(self._store.result, letter.task_id) if letter.task_id else None
-            if known is not None and known.generation == letter.generation and known.state == "replayed":
+            record = (
+                await self._breaker.try_call(self._store.result, dead_letter.task_id) if dead_letter.task_id else None
+            )
+            if known is not None and known.generation == dead_letter.generation and known.state == "replayed":
                 # A reaper that crashed in between may have marked it without publishing its fate.
                 at, by = known.since or at, known.by
-            elif record is not None and record.generation > letter.generation:
+            elif record is not None and record.generation > dead_letter.generation:
                 pass  # a reaper crashed after its publish, and the replay has ended: only the mark is missing
-            elif record is not None and record.generation == letter.generation and record.state == "succeeded":
+            elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
                 return  # its executor crashed between letter and record, and another one ran the task
             else:
                 await self._open_bus().publish(replay.exchange, replay.key, replay.message, timeout=self._publish_s)
-                self._emit_replayed(letter, at)
-            held.update = DeadLetterUpdate(id=letter.id, generation=letter.generation, state="replayed", at=at, by=by)
+                self._emit_replayed(dead_letter, at)
+            held.update = DeadLetterUpdate(
+                id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
+            )
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
         await self._breaker.try_call(self._store.letters.mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
-    def _replay_of(self, letter: DeadLetter) -> Replay | None:
+    def _replay_of(self, dead_letter: DeadLetter) -> Replay | None:
         now = self._now()
-        due = now + timedelta(seconds=self._dlq.policy(letter.reason).replay_after_s)
+        due = now + timedelta(seconds=self._dlq.policy(dead_letter.reason).replay_after_s)
         try:
-            replay = replay_of(letter, not_before=due, now=now)
+            replay = replay_of(dead_letter, not_before=due, now=now)
         except FogError:  # it has no body any more
             return None
         # Bytes that are no task do not count their replays, so a policy would replay them for ever.
         return replay if replay.is_task else None
 
-    def _emit_replayed(self, letter: DeadLetter, at: datetime) -> None:
+    def _emit_replayed(self, dead_letter: DeadLetter, at: datetime) -> None:
         self.ctx.emit(
             DeadLetterReplayed(
                 at=at,
                 worker=self._worker,
-                task_id=letter.task_id or "",
-                name=letter.name or "",
-                reason=letter.reason,
-                generation=letter.generation + 1,
-                delay_s=self._dlq.policy(letter.reason).replay_after_s,
+                task_id=dead_letter.task_id or "",
+                name=dead_letter.name or "",
+                reason=dead_letter.reason,
+                generation=dead_letter.generation + 1,
+                delay_s=self._dlq.policy(dead_letter.reason).replay_after_s,
             )
         )
 
@@ -297,8 +303,8 @@ class DLQReaper(ConsumerActor):
     async def _record(self, result: TaskResult) -> Recorded | None:
         return await self._breaker.try_call(lambda: self._store.record(result, ttl_s=self._result_ttl_s))
 
-    async def _publish(self, exchange: str, letter: DeadLetter) -> None:
-        await publish_dead_letter(self._open_bus(), exchange, letter, timeout=self._publish_s)
+    async def _publish(self, exchange: str, dead_letter: DeadLetter) -> None:
+        await publish_dead_letter(self._open_bus(), exchange, dead_letter, timeout=self._publish_s)
 
     def _open_bus(self) -> Bus:
         if not self.bus.is_open:  # A publish would wait for the link, which waits for this actor to stop.

@@ -241,12 +241,12 @@ class ClusterBuilder(SentinelActor):
         self, server: str, data: str, own: Status | None, *, failed: bool, fresh: bool
     ) -> tuple[plan.Peer, ...]:
         config = self._state.config
-        whole = own is not None and set(config.nodes) <= own.running
+        is_complete = own is not None and set(config.nodes) <= own.running
         booting_s = time.monotonic() - self._state.server.started_at
         timings = self._state.timings
         boots = server == "starting" and (data != "kept" or booting_s < timings.slow_boot_s)
         starts = server == "stopped" and data == "kept" and not failed
-        if whole or ((boots or starts) and not self._state.data.marked("recover")):
+        if is_complete or ((boots or starts) and not self._state.data.marked("recover")):
             self._peers = ()  # no decision depends on them
         elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
             self._peers = await inspect_peers(self._state.ctl, config.peers, config.epmd_port)

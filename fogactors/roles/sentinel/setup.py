@@ -28,14 +28,14 @@ class ClusterSetup(SentinelActor):
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
         self._users_done = False
-        self._whole_done = False
+        self._cluster_done = False
         self._queues_done = False
         self._since = 0.0
 
     async def _tick(self) -> float:
         state = self._state
         if not state.is_complete:
-            self._whole_done = False
+            self._cluster_done = False
         if not state.settled or state.master is None:
             self._users_done = self._queues_done = False
             return float("inf")
@@ -47,11 +47,11 @@ class ClusterSetup(SentinelActor):
             state.fresh = False
             state.notify_changed()
             self._emit_done("users, permissions and policies")
-        if state.is_complete and not self._whole_done:
+        if state.is_complete and not self._cluster_done:
             await self._import(queues=True)
             await state.ctl.enable_feature_flags()
             await state.ctl.rebalance()
-            self._whole_done = self._queues_done = True
+            self._cluster_done = self._queues_done = True
             self._emit_done("topology, feature flags; leaders are balanced")
         elif not self._queues_done and self.ctx.now() - self._since >= LATE_S:
             await self._import(queues=True)

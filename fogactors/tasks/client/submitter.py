@@ -399,7 +399,7 @@ class Submitter:
                     with anyio.move_on_after(self._timings.result_poll_s):
                         await event.wait()
                     if event.is_set():  # the notification may come before a replica of the store has the result
-                        event = self._again(task_id, event)
+                        event = self._renew_event(task_id, event)
             if self._is_closed:
                 text = "was closed; the task goes on, so ask for it by its id from one that is open"
                 raise SubmitterClosed(f"no result of {task_id}: what waited for it {text}")
@@ -411,7 +411,7 @@ class Submitter:
             if not waiting:
                 self._waiting.pop(task_id, None)
 
-    def _again(self, task_id: str, event: anyio.Event) -> anyio.Event:
+    def _renew_event(self, task_id: str, event: anyio.Event) -> anyio.Event:
         fresh = anyio.Event()
         waiting = self._waiting.setdefault(task_id, set())
         waiting.discard(event)

@@ -516,9 +516,9 @@ class TierExecutor(Actor[Any]):
 
     async def _reject(self, rejection: Rejection) -> None:
         self.ctx.emit(rejection.event(self._config.worker))
-        delivery, letter = rejection.delivery, rejection.letter
+        delivery, dead_letter = rejection.delivery, rejection.dead_letter
         await self._settler.retry_until_published(
-            delivery, lambda: self._settler.reject(delivery, letter, rejection.task)
+            delivery, lambda: self._settler.reject(delivery, dead_letter, rejection.task)
         )
         self._count_settled(rejection.subscription)
         if rejection.task is not None:

@@ -64,21 +64,21 @@ class Rejection(Struct, frozen=True):
 
     subscription: QueueSubscription
     delivery: Delivery
-    letter: DeadLetter
+    dead_letter: DeadLetter
     task: TaskMessage | None = None
 
     def event(self, worker: str) -> TaskRejected:
-        letter, source = self.letter, self.subscription.source
+        dead_letter, source = self.dead_letter, self.subscription.source
         return TaskRejected(
-            at=letter.last,
+            at=dead_letter.last,
             worker=worker,
-            task_id=letter.task_id or "",
-            name=letter.name or "",
+            task_id=dead_letter.task_id or "",
+            name=dead_letter.name or "",
             queue_tier=source.tier,
             priority=source.priority,
-            attempt=letter.attempts,
-            reason=letter.reason,
-            error=brief(letter.error),
+            attempt=dead_letter.attempts,
+            reason=dead_letter.reason,
+            error=brief(dead_letter.error),
         )
 
 

@@ -293,23 +293,23 @@ class Settler:
 
     async def fail_permanently(self, held: HeldTask, outcome: FailedPermanently) -> None:
         """Publish a dead letter of a task, and store its failure. Raises `BusError`."""
-        letter = from_task(
+        dead_letter = from_task(
             held.task, held.delivery, outcome.reason, outcome.error, attempts=_attempts(held), at=self._now()
         )
         if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
             # The letter of a step outlasts its flow, so a replay needs the result before it among the arguments.
-            letter.body = amend(letter.body, {"args": held.task.args}, letter.content_type)
-        await self._dead_letter(letter)
-        result = result_of(letter)
+            dead_letter.body = amend(dead_letter.body, {"args": held.task.args}, dead_letter.content_type)
+        await self._dead_letter(dead_letter)
+        result = result_of(dead_letter)
         if result is not None:
             result.started = held.started
             await self._record(held, result)
         await self._ack(held)
 
-    async def reject(self, delivery: Delivery, letter: DeadLetter, task: TaskMessage | None) -> None:
+    async def reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:
         """Dead-letter a message that cannot be run. Raises `BusError`."""
-        await self._dead_letter(letter)
-        result = result_of(letter)
+        await self._dead_letter(dead_letter)
+        result = result_of(dead_letter)
         if result is not None and await self._write(result) == "recorded":
             announce(self._bus, result, task.reply_to if task is not None else None, feed=self._feed)
             if task is not None and self._history is not None:
@@ -446,10 +446,10 @@ class Settler:
         if self._feed or task.reply_to:
             announce(self._bus, result, task.reply_to, feed=self._feed)
 
-    async def _dead_letter(self, letter: DeadLetter) -> None:
-        letter.worker = self._worker
-        await publish_dead_letter(self._bus, DLX, letter, timeout=self._publish_timeout_s)
-        self._emit(dead_lettered(letter, self._worker))
+    async def _dead_letter(self, dead_letter: DeadLetter) -> None:
+        dead_letter.worker = self._worker
+        await publish_dead_letter(self._bus, DLX, dead_letter, timeout=self._publish_timeout_s)
+        self._emit(dead_lettered(dead_letter, self._worker))
 
     async def _requeue_copy(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
         # The broker and the store count anew after a publish. Without the known crashes in the message, a task that
@@ -511,18 +511,18 @@ def event_fields(held: HeldTask, worker: str, at: datetime) -> dict[str, Any]:
     }
 
 
-def dead_lettered(letter: DeadLetter, worker: str) -> TaskDeadLettered:
+def dead_lettered(dead_letter: DeadLetter, worker: str) -> TaskDeadLettered:
     """Return the log event for a new dead letter."""
     return TaskDeadLettered(
-        at=letter.last,
+        at=dead_letter.last,
         worker=worker,
-        reason=letter.reason,
-        task_id=letter.task_id or "",
-        name=letter.name or "",
-        origin=letter.origin or "",
-        traceparent=letter.traceparent,
-        error=brief(letter.error),
-        traceback=letter.error and letter.error.traceback,
+        reason=dead_letter.reason,
+        task_id=dead_letter.task_id or "",
+        name=dead_letter.name or "",
+        origin=dead_letter.origin or "",
+        traceparent=dead_letter.traceparent,
+        error=brief(dead_letter.error),
+        traceback=dead_letter.error and dead_letter.error.traceback,
     )
 
 

@@ -86,8 +86,8 @@ async def serve(
     finally:
         for each in tuple(connections):
             each.fail(320, "CONNECTION_FORCED - the broker stops")
-        if ends := [each.closed for each in connections]:
-            await asyncio.wait(ends, timeout=CLOSE_S)
+        if closing := [each.closed for each in connections]:
+            await asyncio.wait(closing, timeout=CLOSE_S)
         for each in tuple(connections):
             each.abort()
 
