@@ -15,6 +15,7 @@ from fogactors import Outcome, Service, chain, gather
 from fogactors.errors import TaskError
 from fogactors.tasks.flows.define import MAX_DEPTH
 from fogactors.tasks.flows.typecheck import fits
+from tests.support.errors import Mentions
 from tests.tasks.flows.shop import Size, note, paged_total, shop, text, times, total
 
 other = Service("other")
@@ -62,7 +63,7 @@ async def test_a_wrong_flow_is_refused_before_anything_is_stored(message):
         with pytest.raises(TaskError) as raised:
             await shop.submit(REFUSED[message]())
         (line,) = str(raised.value).splitlines()
-        assert message in line.replace("tests.tasks.flows.shop.", "")
+        assert line.replace("tests.tasks.flows.shop.", "") == Mentions(message)
         assert not fog.store.keys("fog:flow:due")
 
 
