@@ -52,7 +52,7 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Queue, Topology
 from fogactors.wire.url import MEMORY, with_quoted_login
 
-TRY_S: Final = 5.0
+ATTEMPT_TIMEOUT_S: Final = 5.0
 """The longest attempt to connect: a host that drops packets must not take all of the time."""
 
 
@@ -245,8 +245,8 @@ class Connected:
                 await self._close()
         finally:  # also when the caller is cancelled by asyncio itself, which no scope holds up
             self._session = None
-            exited = await self._stack.__aexit__(kind, error, trace)
-        return exited
+            suppressed = await self._stack.__aexit__(kind, error, trace)
+        return suppressed
 
     @property
     def session(self) -> Session:
@@ -281,15 +281,15 @@ def _first_cause(error: BaseException) -> BaseException:
 
 
 async def _connect(bus: Bus, timeout: float) -> None:
-    rng, tries, deadline = random.Random(), 0, anyio.current_time() + timeout  # noqa: S311 - jitter
+    rng, attempt, deadline = random.Random(), 0, anyio.current_time() + timeout  # noqa: S311 - jitter
     while True:
         try:
-            await bus.open(timeout=max(0.1, min(TRY_S, deadline - anyio.current_time())))
+            await bus.open(timeout=max(0.1, min(ATTEMPT_TIMEOUT_S, deadline - anyio.current_time())))
             return
         except AccessRefused:
             raise
         except BusUnavailable as error:
             if anyio.current_time() >= deadline:
                 raise BusUnavailable(f"{error} (waited {timeout:g} s)") from error
-        await anyio.sleep(min(RECONNECT.delay(tries, rng), max(0.0, deadline - anyio.current_time())))
-        tries += 1
+        await anyio.sleep(min(RECONNECT.delay(attempt, rng), max(0.0, deadline - anyio.current_time())))
+        attempt += 1

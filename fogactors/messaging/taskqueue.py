@@ -193,14 +193,14 @@ class TaskQueue(Connected, TaskQueueOptions):
             self.unknown_for_s = 0.0 if is_embedded else UNKNOWN_FOR_S
         if not 0 <= self.unknown_for_s <= MAX_DELAY_S:
             raise ConfigError(f"{name}: unknown_for_s must be from 0 to {MAX_DELAY_S:.0f} s, not {self.unknown_for_s}")
-        for what in ("result_ttl_s", "idempotency_ttl_s"):
-            if not 0 < (seconds := getattr(self, what)) < math.inf:
-                raise ConfigError(f"{name}: {what} must be a number of seconds above 0, not {seconds}")
+        for option in ("result_ttl_s", "idempotency_ttl_s"):
+            if not 0 < (seconds := getattr(self, option)) < math.inf:
+                raise ConfigError(f"{name}: {option} must be a number of seconds above 0, not {seconds}")
         if self.store is None and is_embedded:
             self.store = self.url
         self._routes = TaskRoutes((name,), name, self.exchange, self.declared, self.priority == "levels")
         self._handlers = Handlers(name, longest_s(self.consumer_timeout_s))
-        self._works = False
+        self._is_running = False
         self._drain_s = 0.0
 
     def __repr__(self) -> str:
@@ -209,11 +209,13 @@ class TaskQueue(Connected, TaskQueueOptions):
     async def _open(self, stack: AsyncExitStack) -> Session:
         # Not in `__post_init__`, because the process may have been forked since.
         self.source = self.source or f"{socket.gethostname()}-{os.getpid()}"
-        who = f"{self.source}-{self.name}"
-        self._store: Store = make_store(self.store, who) or Storeless(self.name)
+        client_name = f"{self.source}-{self.name}"
+        self._store: Store = make_store(self.store, client_name) or Storeless(self.name)
         stack.push_async_callback(close_store, self._store)
         self._has_history = not self._store.transport.is_local  # no console can read a store in this process
-        opened = Session.open(self.url, who, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events)
+        opened = Session.open(
+            self.url, client_name, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
+        )
         session = await stack.enter_async_context(opened)
         await self._prepare(session)
         submitter = Submitter(
@@ -391,7 +393,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         for handler in self._handlers.definitions():
             handler.ready()
         session = self.session
-        if self._works:
+        if self._is_running:
             raise SpecError(f"{self.name} is worked on already; one task queue works once", code="duplicate")
         config = ExecutorConfig(
             node=self.source,
@@ -414,7 +416,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         executor, control = build_worker(
             role, config, session.bus, self._store, self._handlers, tiers, ref=session.ref(EXECUTOR)
         )
-        self._works, self._drain_s = True, drain_s
+        self._is_running, self._drain_s = True, drain_s
         try:
             for child in (control, executor):  # in this order, so that each running task can be found and cancelled
                 await session.start(child, timeout=self.connect_timeout_s)
@@ -426,12 +428,12 @@ class TaskQueue(Connected, TaskQueueOptions):
     async def stop(self) -> None:
         """Stop working. Running tasks may finish within `drain_s`; the rest goes back uncounted. Does nothing when it
         does not work."""
-        if self._works and self._session is not None:
+        if self._is_running and self._session is not None:
             try:  # `control` last: tasks can be found and cancelled while the worker drains
                 await self._remove(EXECUTOR)
             finally:
                 await self._remove(CONTROL)
-        self._works = False  # not earlier, so that a stop that was cancelled can be repeated
+        self._is_running = False  # not earlier, so that a stop that was cancelled can be repeated
 
     async def _remove(self, id_: str) -> None:
         if self._session is not None:

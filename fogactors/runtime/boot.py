@@ -47,7 +47,7 @@ class Stopping:
     def __init__(self, budget_s: float, events: Events | None = None) -> None:
         self.event = anyio.Event()
         self.code = 0
-        self._asked = 0.0
+        self._requested_at = 0.0
         self._budget_s = budget_s
         if events is not None:
             events.subscribe(self._on_stuck, lambda kind: issubclass(kind, ChildStuck))
@@ -58,11 +58,9 @@ class Stopping:
         with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
             async for number in signals:
                 if self.event.is_set():
-                    if anyio.current_time() - self._asked < REPEAT_S:
+                    if anyio.current_time() - self._requested_at < REPEAT_S:
                         continue
-                    _force_exit(
-                        128 + number, "stopped at once by a second signal; unfinished tasks are delivered again"
-                    )
+                    _exit_now(128 + number, "stopped at once by a second signal; unfinished tasks are delivered again")
                 print(f"fogactors: {signal.Signals(number).name}, draining; again to stop at once", file=sys.stderr)
                 self.request()
 
@@ -70,18 +68,18 @@ class Stopping:
         """Request a stop, after which the process ends with this exit code, within its budget."""
         if not self.event.is_set():
             self.code = code
-            self._asked = anyio.current_time()
-            self._arm()
+            self._requested_at = anyio.current_time()
+            self._start_deadline()
             self.event.set()
 
     def _on_stuck(self, _: object) -> None:
         # An actor that ignores its cancellation can only be replaced with the process.
         self.request(EXIT_STUCK)
 
-    def _arm(self) -> None:
+    def _start_deadline(self) -> None:
         text = f"did not stop within {self._budget_s:g} s; unfinished tasks are delivered again"
         # A thread, because the event loop itself may be stuck.
-        timer = threading.Timer(self._budget_s, _force_exit, (EXIT_STUCK, text))
+        timer = threading.Timer(self._budget_s, _exit_now, (EXIT_STUCK, text))
         timer.daemon = True
         timer.start()
 
@@ -111,8 +109,8 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
 def notify_ready() -> None:
     """Tell systemd that this process is up, if its unit asks for that."""
     if address := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier, suppress(OSError):
-            notifier.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, suppress(OSError):
+            systemd.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
 
 
 def _hide_memory() -> None:
@@ -154,7 +152,7 @@ def report(error: BaseException, *, debug: bool) -> int:
     return exit_code(error)
 
 
-def _force_exit(code: int, reason: str) -> None:
+def _exit_now(code: int, reason: str) -> None:
     """End the process at once: a hung thread of a library would delay an orderly exit."""
     print(f"fogactors: {reason}", file=sys.stderr, flush=True)
     os._exit(code)

@@ -25,15 +25,15 @@ class WorkerExited(FogError):
 
 
 class CommandActor(Actor[Any]):
-    """Runs `fogactors <words>` as a process, and fails when it ends. A stop sends SIGTERM and waits for the drain."""
+    """Runs `fogactors <args>` as a process, and fails when it ends. A stop sends SIGTERM and waits for the drain."""
 
-    def __init__(self, words: tuple[str, ...], env: dict[str, str], shutdown_s: float) -> None:
-        self._words = words
+    def __init__(self, args: tuple[str, ...], env: dict[str, str], shutdown_s: float) -> None:
+        self._args = args
         self._env = env
         self._shutdown_s = shutdown_s
 
     async def run(self) -> None:
-        command = [sys.executable, "-m", "fogactors", *self._words, "--parent", str(os.getpid())]
+        command = [sys.executable, "-m", "fogactors", *self._args, "--parent", str(os.getpid())]
         # In a session of its own, so that Ctrl-C reaches only this process, which then stops its workers in order.
         process = await anyio.open_process(
             command, stdin=DEVNULL, stdout=None, stderr=None, env=self._env, start_new_session=True
@@ -60,20 +60,20 @@ class CommandActor(Actor[Any]):
                     await process.wait()
         if self.ctx.stop_requested:
             raise StopRequested
-        raise WorkerExited(f"`fogactors {' '.join(self._words)}` ended with {_describe_exit(process.returncode)}")
+        raise WorkerExited(f"`fogactors {' '.join(self._args)}` ended with {_describe_exit(process.returncode)}")
 
 
 def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
     """Return a tree with an executor for each tier and a reaper, each in a process that is restarted when it ends."""
-    ours = {
+    overrides = {
         "bus.url": settings.bus.url,
         "store.url": settings.store.url,
         "log.level": settings.log.level,
         "probe.port": "0",  # several processes cannot share a port, and these are supervised
     }
-    env = override(os.environ, ours)
-    before = ("--config", config) if config else ()
-    imports = tuple(word for module in modules for word in ("--import", module))
+    env = override(os.environ, overrides)
+    options = ("--config", config) if config else ()
+    imports = tuple(arg for module in modules for arg in ("--import", module))
     roles = [("dlq-reaper", ("run", "dlq-reaper"))]
     roles += [(tier.name, ("run", "tier-executor", "--tier", tier.name, *imports)) for tier in settings.tiers]
     shutdown_s = settings.shutdown.timeout_s + 2.0
@@ -84,10 +84,10 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
         children=tuple(
             ChildSpec(
                 id=name,
-                factory=lambda words=words: CommandActor((*before, *words), env, settings.shutdown.timeout_s),
+                factory=lambda args=args: CommandActor((*options, *args), env, settings.shutdown.timeout_s),
                 shutdown_s=shutdown_s,
             )
-            for name, words in roles
+            for name, args in roles
         ),
     )
 

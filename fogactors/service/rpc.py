@@ -16,7 +16,7 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
 
 CALL_S = 30.0
-RESEND_S = 0.02
+RETRY_S = 0.02
 """The minimum delay before retrying a call that a worker rejected because of a signature mismatch."""
 
 P = ParamSpec("P")
@@ -53,7 +53,7 @@ class RemoteFunction(Generic[P, R, C]):
         self._calls = calls
         self._timeout = CALL_S
         self._arguments = Arguments(function)
-        self._result_codec = Decoder(function, lambda: function.typed("the answer", function.hint(function.returns)))
+        self._result = Decoder(function, lambda: function.typed("the answer", function.hint(function.returns)))
         self.__name__: str = getattr(fn, "__name__", function.name)
         self.__doc__ = fn.__doc__
         self.__wrapped__ = fn
@@ -93,7 +93,7 @@ class RemoteFunction(Generic[P, R, C]):
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise WireError(f"call of {self.name}: {error}") from error
-        returns, started, waited_s = self._result_codec.ready(), anyio.current_time(), 0.0
+        returns, started, waited_s = self._result.ready(), anyio.current_time(), 0.0
         while True:
             try:
                 return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)
@@ -101,16 +101,16 @@ class RemoteFunction(Generic[P, R, C]):
                 # Any other error may come from the function, which must not run twice.
                 if error.type != BAD_REQUEST or not error.detail.startswith(MISMATCH):
                     raise
-                await anyio.sleep(max(RESEND_S, waited_s / 4))
+                await anyio.sleep(max(RETRY_S, waited_s / 4))
                 waited_s = anyio.current_time() - started
                 if waited_s > self._timeout / 2:
                     raise
 
     def decode_result(self, raw: bytes) -> R:
         """Decode JSON by the function's return annotation. Raises `ValueError` if it does not match."""
-        return self._result_codec.decode(raw)
+        return self._result.decode(raw)
 
     def ready(self) -> None:
         """Look up the types that the annotations name. Raises `ConfigError`."""
         self._arguments.ready()
-        self._result_codec.ready()
+        self._result.ready()

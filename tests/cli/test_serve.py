@@ -25,7 +25,9 @@ async def test_it_ends_a_process_but_no_broker(monkeypatch, capsys, roles, ends)
         yield SimpleNamespace(settings=settings, services=SimpleNamespace(is_embedded=True))
 
     monkeypatch.setattr(serve.Program, "start", start)
-    monkeypatch.setattr(serve.Stopping, "_arm", lambda self: None)  # it would end this process when the budget is over
+    monkeypatch.setattr(
+        serve.Stopping, "_start_deadline", lambda self: None
+    )  # it would end this process when the budget is over
     code = await serve._serve(Settings(), roles, None, roles[-1], show=False)
 
     assert code == (EXIT_STUCK if ends else 0)
