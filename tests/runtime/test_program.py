@@ -8,6 +8,7 @@ import pytest
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
+from fogactors.roles import Health
 from fogactors.runtime.program import Program
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.task import Registry, task
@@ -49,3 +50,11 @@ async def test_an_executor_whose_connection_breaks_while_it_drains_does_not_come
             await recorder.wait_for(ActorExited, path="fogactors/tier-executor-light/link")
     assert not executor.is_alive
     assert len(recorder.of(ActorStarted, EXECUTOR)) == 1
+
+
+@pytest.mark.asyncio
+async def test_program_is_not_ready_after_drain_starts():
+    health = Health()
+    async with Program.start(Settings(), (), registry=Registry(), health=health) as program:
+        await program.drain()
+        assert health.report("readyz", 0.0).checks["program"] == "stopping"
