@@ -9,9 +9,10 @@ The same code works with RabbitMQ and Redis, `fogactors up`, and the servers tha
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from itertools import count
 from typing import Final
 from urllib.parse import urlsplit
@@ -39,6 +40,7 @@ from fogactors.store.connect import close_store, embedded_store, make_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
+from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import WORK_MAX_LENGTH, WORK_MAX_ON_DISK, Topology
 
 _BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
@@ -139,8 +141,16 @@ def routes_of(settings: Settings, service: str = "") -> TaskRoutes:
     return TaskRoutes(tiers_of(settings).names, service)
 
 
-def make_submitter(settings: Settings, bus: Bus, store: Store, service: str = "") -> Submitter:
-    """Return a submitter for a service's tasks, or by default for those of `@task`."""
+def make_submitter(
+    settings: Settings,
+    bus: Bus,
+    store: Store,
+    service: str = "",
+    *,
+    now: Callable[[], datetime] | None = None,
+    timings: Timings = DEFAULT_TIMINGS,
+) -> Submitter:
+    """Return a submitter for a service's tasks, or by default for those of `@task`. See `Submitter`."""
     return Submitter(
         bus,
         store,
@@ -152,6 +162,8 @@ def make_submitter(settings: Settings, bus: Bus, store: Store, service: str = ""
         idempotency_ttl_s=settings.store.idempotency_ttl_s,
         result_ttl_s=settings.store.result_ttl_s,
         history=settings.history.retention_s > 0,
+        now=now,
+        timings=timings,
     )
 
 

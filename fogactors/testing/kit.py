@@ -33,13 +33,16 @@ import anyio
 
 from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
 from fogactors.bus.embedded.registry import register_broker
+from fogactors.config.settings import Settings
+from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.errors import ActorDead
 from fogactors.messages import TaskResult
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles import ROLES, RoleContext, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
-from fogactors.store import Store, local_store
+from fogactors.runtime.connect import connect, make_submitter
+from fogactors.store import Store
 from fogactors.store.connect import register_keyspace
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
@@ -48,6 +51,7 @@ from fogactors.tasks.event_log import Log
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
+from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process import START_TIMEOUT_S
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.schedules.manage import ScheduleClient
@@ -81,7 +85,7 @@ class Fog:
     store: KitKeyspace
     submitter: Submitter
     recorder: EventRecorder
-    bus: MemoryBus
+    bus: Bus
     tiers: Tiers
     dead_letters: DeadLetters
     clock: SkewedClock
@@ -243,13 +247,19 @@ async def fog(
     events = Events()
     Log().attach(events)
     # Nobody else can know a name that this process does not: a mistyped one fails at once.
-    alone = {"unknown_for_s": 0.0}
-    settings: dict[str, Any] = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, **alone} | executor
+    executor = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, "unknown_for_s": 0.0} | executor
     clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
-    async with MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None) as broker:
+    broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
+    url = register_broker(broker)
+    settings = Settings(
+        bus=BusSettings(url=url, publish_timeout_s=1.0),
+        store=StoreSettings(url=url),
+        tiers=tiers,
+        history=HistoryConfig(retention_s=0.0),
+    )
+    async with broker, connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
-        url = register_broker(broker)
 
         def skip_for_rate(seconds: float) -> bool:
             # An executor holds a task during a short wait, so the broker would never be at rest.
@@ -269,10 +279,10 @@ async def fog(
             node=NODE,
             tiers=Tiers(tiers),
             registry=registry,
-            store=wrap_store(local_store(keyspace)),
+            store=wrap_store(role_clients.store),
             make_bus=make_bus,
             make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s, timings=timings),
-            executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **settings),
+            executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor),
             heartbeat=heartbeat,
             broker_node=broker_node,
             dlq=dlq,
@@ -283,12 +293,9 @@ async def fog(
             now=clock.now,
             timings=timings,
         )
-        bus = MemoryBus(broker, name="submitter")
-        await bus.open()
+        bus = await clients.open_bus()
         async with (
-            Submitter(
-                bus, local_store(keyspace), context.tiers, publish_timeout_s=1.0, now=clock.now, timings=timings
-            ) as submitter,
+            make_submitter(settings, bus, clients.store, now=clock.now, timings=timings) as submitter,
             ActorSystem(events=events, rng=random.Random(seed)) as actors,  # noqa: S311 - jitter
         ):
             recorder = EventRecorder(events)
