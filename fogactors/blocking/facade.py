@@ -103,11 +103,12 @@ class _OpenContext(Generic[A]):
     @property
     def error(self) -> BaseException | None:
         """Why it has ended without being closed."""
-        if not self._call.future.done():
-            return None
-        if self._call.future.cancelled():
+        future = self._call.future
+        if future.done() and not future.cancelled():
+            return _unwrap(future.exception() or BusUnavailable("it was closed"))
+        if future.cancelled() or not self.loop.is_alive:  # A stopping loop cancels its calls one at a time.
             return BusUnavailable("the event loop has stopped")
-        return _unwrap(self._call.future.exception() or BusUnavailable("it was closed"))
+        return None
 
     def on_closed(self, call: Callable[[], None]) -> None:
         self._call.future.add_done_callback(lambda _: call())
@@ -223,7 +224,7 @@ class Facade(Generic[A]):
     def is_connected(self) -> bool:
         """Return whether `connect()` was called; also true while a lost connection recovers."""
         held = self._held
-        return held is not None and held.loop.pid == os.getpid() and held.error is None
+        return held is not None and held.error is None
 
     # -- what waits
 
