@@ -42,7 +42,7 @@ from fogactors.runtime import boot
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.task import default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode
@@ -433,7 +433,7 @@ def _fetch(main: Callable[[], Awaitable[T]]) -> T:
     return found[0]
 
 
-async def _read(settings: Settings, id_: str) -> tuple[ParkedLetter, DeadLetter]:
+async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLetter]:
     async with _operator(settings) as operator:
         await _warn_of_lag(operator)
         entry = await operator.get(id_)
@@ -457,7 +457,7 @@ def _changed(dead_letter: DeadLetter, change: Change) -> DeadLetter:
             task = msgspec.structs.replace(task, args=msgspec.Raw(text))
 
 
-async def _store(settings: Settings, entry: ParkedLetter, new: DeadLetter, replay: bool, json: bool) -> int:
+async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, replay: bool, json: bool) -> int:
     async with _operator(settings) as operator:
         now = await operator.get(new.id)
         if (now.state, now.generation, now.revision) != (entry.state, entry.generation, entry.revision):

@@ -17,7 +17,7 @@ from msgspec.structs import asdict
 from fogactors.calls import brief
 from fogactors.messages import DeadLetter
 from fogactors.ops.dlq import HistoryEntry
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.text import printable, printable_json
 
 TEXT_LIMIT: Final = 65_536
@@ -36,7 +36,7 @@ class DeadLetterPrinter:
         self._widths: list[int] | None = None
         self._columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
-    def add(self, letters: Iterable[ParkedLetter]) -> None:
+    def add(self, letters: Iterable[DeadLetterEntry]) -> None:
         rows = [self._row(dead_letter) for dead_letter in letters]
         if self._widths is None:
             self._widths = [max(map(len, column)) for column in zip(HEADERS, *rows, strict=True)]
@@ -47,7 +47,7 @@ class DeadLetterPrinter:
     def end(self) -> None:
         sys.stdout.flush()
 
-    def _row(self, dead_letter: ParkedLetter) -> tuple[str, ...]:
+    def _row(self, dead_letter: DeadLetterEntry) -> tuple[str, ...]:
         name, queue = dead_letter.name or "-", dead_letter.queue or "-"
         since = age(dead_letter.last, self._now)
         texts = (
@@ -77,7 +77,7 @@ class JsonArray:
         self._encoder = msgspec.json.Encoder()
         self._before = "[\n"
 
-    def add(self, letters: Iterable[ParkedLetter]) -> None:
+    def add(self, letters: Iterable[DeadLetterEntry]) -> None:
         # `asdict`, because the struct's own encoding leaves out defaults, such as the state.
         lines = b",\n".join([self._encoder.encode(asdict(dead_letter)) for dead_letter in letters])
         sys.stdout.write(f"{self._before}{printable_json(lines.decode())}")
@@ -100,14 +100,16 @@ def age(at: datetime, now: datetime) -> str:
 # -- one letter
 
 
-def as_json(entry: ParkedLetter, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None) -> dict[str, Any]:
+def as_json(
+    entry: DeadLetterEntry, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None
+) -> dict[str, Any]:
     """Return a letter as data. `dead_letter` has the body as base64, `body` decoded if it is JSON or MessagePack."""
     row = {**asdict(entry), "letter": dead_letter, "body": None if dead_letter is None else _decoded(dead_letter)}
     return row if history is None else {**row, "history": history}
 
 
 def print_dead_letter(
-    entry: ParkedLetter, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None, now: datetime
+    entry: DeadLetterEntry, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None, now: datetime
 ) -> None:
     """Print what the index has, and what the stream has, if anything: traceback, history and body."""
     rows = [(name, printable(text)) for name, text in _fields(entry, dead_letter, now) if text]
@@ -122,7 +124,7 @@ def print_dead_letter(
         _block("body", _body(dead_letter))
 
 
-def _fields(entry: ParkedLetter, dead_letter: DeadLetter | None, now: datetime) -> Iterable[tuple[str, str]]:
+def _fields(entry: DeadLetterEntry, dead_letter: DeadLetter | None, now: datetime) -> Iterable[tuple[str, str]]:
     touched = f" {_at(entry.since)} by {entry.by or 'somebody'}" if entry.since else ""
     times = "once" if entry.revision == 1 else f"{entry.revision} times"
     error = brief(dead_letter.error) if dead_letter is not None else entry.error

@@ -10,7 +10,7 @@ from fogactors.cli.common import Json, in_loop, print_json, print_line, print_st
 from fogactors.messages import Heartbeat
 from fogactors.observe.terminal import PlainTable, make_console
 from fogactors.runtime.connect import connect
-from fogactors.store.clock import SKEW_TOLD_S, skew_text
+from fogactors.store.clock import SKEW_WARNING_S, skew_text
 
 EXIT_NO_PROCESSES: Final = 1
 
@@ -22,7 +22,7 @@ async def nodes(json: Json = False) -> int:
     Exits 1 when there is none."""
     async with connect(remote_settings(), "nodes") as clients:
         store = await clients.open_store()
-        beats, now = await store.beats(), store.clock.now()
+        beats, now = await store.heartbeats(), store.clock.now()
     if json:
         print_json(beats)
     elif beats:
@@ -35,7 +35,7 @@ async def nodes(json: Json = False) -> int:
 def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
     """Print a table, and below it the nodes whose clock is wrong. `now` is the store's time."""
     make_console().print(heartbeat_table(beats, now))
-    wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
+    wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_WARNING_S}
     for node, skew_s in wrong.items():
         print_line(f"{node}: {skew_text(skew_s)}; set it, e.g. by NTP")
 

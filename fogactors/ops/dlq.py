@@ -40,7 +40,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.store import Store
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_KEY,
     DEAD_LETTER_TYPE,
@@ -84,7 +84,7 @@ class Selection:
     page_size: int = 2000
     """Entries per index query. The number of queries determines how long a full listing takes."""
 
-    def matches(self, dead_letter: ParkedLetter, now: datetime) -> bool:
+    def matches(self, dead_letter: DeadLetterEntry, now: datetime) -> bool:
         """Return whether the letter passes all filters."""
         age_s = (now - dead_letter.last).total_seconds()
         return (
@@ -98,12 +98,12 @@ class Selection:
         )
 
 
-async def find(store: Store, selection: Selection) -> AsyncGenerator[list[ParkedLetter]]:
+async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLetterEntry]]:
     """Yield the selected letters that the index has, in batches, in the order of the stream. Raises `StoreUnavailable`.
 
     Letters that come to the index meanwhile are left out, such as those that were replayed and failed again.
     """
-    index, now = store.letters, store.clock.now()
+    index, now = store.dlq, store.clock.now()
     if selection.ids:
         known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
         found = [dead_letter for dead_letter in known if dead_letter is not None]
@@ -126,7 +126,7 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[Parked
 
 async def missing(store: Store, selection: Selection) -> dict[str, str]:
     """Return the selected ids that the index does not have, each with an error. Raises `StoreUnavailable`."""
-    return {id_: _missing_error(id_) for id_ in dict.fromkeys(selection.ids) if await store.letters.get(id_) is None}
+    return {id_: _missing_error(id_) for id_ in dict.fromkeys(selection.ids) if await store.dlq.get(id_) is None}
 
 
 def _missing_error(id_: str) -> str:
@@ -182,7 +182,7 @@ class StreamReader:
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._close()
 
-    async def read(self, entry: ParkedLetter) -> DeadLetter:
+    async def read(self, entry: DeadLetterEntry) -> DeadLetter:
         """Return the letter of an entry of the index.
 
         Raises:
@@ -207,7 +207,7 @@ class StreamReader:
             )
         return dead_letter
 
-    async def history(self, entry: ParkedLetter, end: int) -> list[HistoryEntry]:
+    async def history(self, entry: DeadLetterEntry, end: int) -> list[HistoryEntry]:
         """Return everything that the stream has about a letter, oldest first. Reads the stream up to the offset
         `end`."""
         return [event async for record in self._records(end) if (event := _past(record, entry.id)) is not None]
@@ -383,22 +383,22 @@ class Operator:
         self._backoff = Backoff(first_s=0.2, max_s=5.0)
         self._full: set[str] = set()
 
-    async def get(self, id_: str) -> ParkedLetter:
+    async def get(self, id_: str) -> DeadLetterEntry:
         """Return a letter's entry in the index. Raises `DeadLetterMissing`."""
-        entry = await self.store.letters.get(id_)
+        entry = await self.store.dlq.get(id_)
         if entry is None:
             raise DeadLetterMissing(_missing_error(id_))
         return entry
 
-    async def read(self, entry: ParkedLetter) -> DeadLetter:
+    async def read(self, entry: DeadLetterEntry) -> DeadLetter:
         """Return the letter itself. Raises `DeadLetterMissing` when the stream no longer has it."""
         async with StreamReader(self._bus) as reader:
             return await reader.read(entry)
 
-    async def history(self, entry: ParkedLetter) -> list[HistoryEntry]:
+    async def history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
         """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
         async with StreamReader(self._bus) as reader:
-            return await reader.history(entry, max(entry.offset, await self.store.letters.position() or 0))
+            return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
 
     async def lag(self) -> str | None:
         """Return a warning when no reaper updates the index, which may then be incomplete."""
@@ -417,7 +417,7 @@ class Operator:
         """
         due = anyio.current_time()
 
-        async def act(reader: StreamReader, entry: ParkedLetter) -> None:
+        async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
             nonlocal due
             await self._wait(due - anyio.current_time())
             if rate > 0:
@@ -429,7 +429,7 @@ class Operator:
     async def export(self, selection: Selection, write: Callable[[DeadLetter], None]) -> Tally:
         """Pass each letter to `write`."""
 
-        async def act(reader: StreamReader, entry: ParkedLetter) -> None:
+        async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
             write(await reader.read(entry))
 
         return await self._each(selection, act)
@@ -459,7 +459,7 @@ class Operator:
         old revision."""
         with anyio.move_on_after(timeout):
             while True:
-                known = await self.store.letters.get(dead_letter.id)
+                known = await self.store.dlq.get(dead_letter.id)
                 if known is not None and (known.generation, known.revision) >= (
                     dead_letter.generation,
                     dead_letter.revision,
@@ -468,7 +468,7 @@ class Operator:
                 await anyio.sleep(0.05)
         return False
 
-    async def replay_one(self, entry: ParkedLetter, dead_letter: DeadLetter) -> None:
+    async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter) -> None:
         """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""
         replay = replay_of(dead_letter)
         await self._publish(replay)
@@ -478,7 +478,9 @@ class Operator:
         again = dead_letter.generation + 1 if dead_letter.generation != entry.generation else None
         await self._mark(entry, "replayed", replayed_as=again)
 
-    async def _each(self, selection: Selection, act: Callable[[StreamReader, ParkedLetter], Awaitable[None]]) -> Tally:
+    async def _each(
+        self, selection: Selection, act: Callable[[StreamReader, DeadLetterEntry], Awaitable[None]]
+    ) -> Tally:
         """Call `act` for one letter after the other."""
         for id_, error in (await missing(self.store, selection)).items():
             self._report(error)
@@ -491,7 +493,7 @@ class Operator:
                         return self.tally
         return self.tally
 
-    async def _attempt(self, entry: ParkedLetter, act: Callable[[], Awaitable[None]]) -> None:
+    async def _attempt(self, entry: DeadLetterEntry, act: Callable[[], Awaitable[None]]) -> None:
         """Act on one letter, and count the outcome."""
         try:
             if self._stop.is_set():
@@ -512,9 +514,9 @@ class Operator:
             self.tally.done += 1
         self._on_progress(self.tally)
 
-    async def _replay(self, reader: StreamReader, entry: ParkedLetter, *, again: bool) -> None:
+    async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
         # The index is asked again: at a low rate the batch is old, and the reaper replays letters, too.
-        now = await self.store.letters.get(entry.id)
+        now = await self.store.dlq.get(entry.id)
         if now is None:
             raise _Skipped("was purged meanwhile")
         if now.generation != entry.generation:
@@ -526,11 +528,11 @@ class Operator:
         if again and dead_letter.task_id is not None:
             # Executors do not run a generation whose result is recorded.
             record = await self.store.result(dead_letter.task_id)
-            last = max(record.generation if record is not None else 0, now.living)
+            last = max(record.generation if record is not None else 0, now.latest_generation)
             dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))
         await self.replay_one(now, dead_letter)
 
-    async def _mark(self, entry: ParkedLetter, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
+    async def _mark(self, entry: DeadLetterEntry, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # The stream comes first: the index can be rebuilt from it.
         at = self.store.clock.now()
         update = DeadLetterUpdate(
@@ -541,7 +543,7 @@ class Operator:
         except (Unroutable, QueueFull) as error:
             # This ends the command, or the next letters would be published and not marked either.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
-        await self.store.letters.mark(update)
+        await self.store.dlq.mark(update)
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:

@@ -14,7 +14,7 @@ from msgspec import Struct, field
 from fogactors.messages import PRIORITIES
 from fogactors.ops.queues import WORKER, QueueState
 from fogactors.ops.status import SystemStatus
-from fogactors.store.clock import SKEW_TOLD_S
+from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
 
@@ -252,7 +252,9 @@ def dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def clock_skew(snapshot: SystemStatus) -> Iterator[Problem]:
-    skews = {beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_TOLD_S}
+    skews = {
+        beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_WARNING_S
+    }
     for node, skew_s in skews.items():
         yield Problem(
             "clock_skew",

@@ -265,7 +265,7 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> list[QueueStat
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
         store = await clients.open_store()
-        services = [beat.role.removeprefix(WORKER) for beat in await store.beats() if beat.role.startswith(WORKER)]
+        services = [beat.role.removeprefix(WORKER) for beat in await store.heartbeats() if beat.role.startswith(WORKER)]
         known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
     known += [due_queue(name) for name in known if not is_delay_queue(name)]
     found: list[QueueState] = []

@@ -23,7 +23,7 @@ from fogactors.ops.queues import Queues, read_queues
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 
 CONNECT_S: Final = 3.0
 """Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
@@ -91,9 +91,9 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
     """
 
     count: int = field(default=0, name="parked")
-    last: ParkedLetter | None = None
+    last: DeadLetterEntry | None = None
     position: int | None = None
-    errors: tuple[ParkedLetter, ...] = ()
+    errors: tuple[DeadLetterEntry, ...] = ()
 
 
 class SystemStatus(Struct, frozen=True, kw_only=True):
@@ -200,7 +200,7 @@ async def _read_store(
         at = store.clock.now()
         status = await _describe(store, address, clients.settings.uses_up)
         with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
-            processes = tuple(await store.beats())
+            processes = tuple(await store.heartbeats())
             letters = await _read_dead_letters(store, known)
     except StoreUnavailable as error:
         status = StoreStatus(address=address, error=str(error))
@@ -234,10 +234,10 @@ def _mb(size: int | None) -> float | None:
 
 
 async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
-    position = await store.letters.position()
+    position = await store.dlq.position()
     if known is not None and known.position == position:  # reading all letters takes a while
         return known
-    count, newest = 0, dict[str | None, ParkedLetter]()
+    count, newest = 0, dict[str | None, DeadLetterEntry]()
     async for letters in find(store, Selection()):
         count += len(letters)
         newest |= {letter.name: letter for letter in letters}

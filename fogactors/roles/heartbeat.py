@@ -26,7 +26,7 @@ from fogactors.errors import ActorError, StoreError
 from fogactors.messages import Heartbeat
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
-from fogactors.store.clock import SKEW_TOLD_S, skew_text
+from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.executor.run_queue import Load
 
@@ -108,7 +108,7 @@ class _HeartbeatThread:
         self._loop_thread = threading.get_ident()
         self._emit = emit
         self._clock = context.store.clock
-        self._writer = context.store.beat_writer()
+        self._writer = context.store.heartbeat_writer()
         self._written: Heartbeat | None = None
         self._alarmed = False
         self._unavailable = False
@@ -160,7 +160,7 @@ class _HeartbeatThread:
             self._writer.write(beat, ttl_s)
             self._written = beat
             if broker := self._context.broker_node():
-                self._writer.broker_beat(broker, ttl_s)
+                self._writer.broker_heartbeat(broker, ttl_s)
         except StoreError as failure:
             error = str(failure)
         if bool(error) != self._unavailable:
@@ -169,7 +169,7 @@ class _HeartbeatThread:
                 self._emit(HeartbeatLost(at=beat.at, node=node, error=error))
             else:
                 self._emit(HeartbeatRecovered(at=beat.at, node=node))
-        if (abs(beat.clock_skew_s) >= SKEW_TOLD_S) != self._skewed:
+        if (abs(beat.clock_skew_s) >= SKEW_WARNING_S) != self._skewed:
             self._skewed = not self._skewed
             if self._skewed:
                 advice = f"{skew_text(beat.clock_skew_s)}; set it, e.g. by NTP"

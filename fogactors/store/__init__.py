@@ -8,18 +8,18 @@ from fogactors.store.attempts import UNCOUNTED, AttemptStart
 from fogactors.store.client import Store
 from fogactors.store.clock import Clock
 from fogactors.store.connect import local_store
-from fogactors.store.dlq import LetterIndex, ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry, DeadLetterIndex
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.groups import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_RECOVERING, CLUSTER_STOPPING, PAUSED_QUEUES
-from fogactors.store.heartbeats import BeatWriter
+from fogactors.store.heartbeats import HeartbeatWriter
 from fogactors.store.idempotency import Claim
 from fogactors.store.leases import Lease
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded, done_channel
-from fogactors.store.transport import Notices
+from fogactors.store.transport import Notifications
 
 __all__ = [
     "AttemptStart",
-    "BeatWriter",
+    "HeartbeatWriter",
     "CANCEL_KEEP_S",
     "CLUSTER_MASTER",
     "CLUSTER_MEMBERS",
@@ -29,10 +29,10 @@ __all__ = [
     "Clock",
     "Keyspace",
     "Lease",
-    "LetterIndex",
-    "Notices",
+    "DeadLetterIndex",
+    "Notifications",
     "PAUSED_QUEUES",
-    "ParkedLetter",
+    "DeadLetterEntry",
     "RESULT_TTL_S",
     "Recorded",
     "Store",

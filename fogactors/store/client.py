@@ -9,7 +9,7 @@ import anyio
 from fogactors.errors import StoreUnavailable
 from fogactors.store.attempts import AttemptOperations
 from fogactors.store.clock import Clock
-from fogactors.store.dlq import LetterIndex
+from fogactors.store.dlq import DeadLetterIndex
 from fogactors.store.flows import FlowStore
 from fogactors.store.groups import GroupOperations
 from fogactors.store.heartbeats import HeartbeatOperations
@@ -20,7 +20,7 @@ from fogactors.store.limits import LimitStore
 from fogactors.store.results import ResultOperations
 from fogactors.store.schedules import ScheduleStore
 from fogactors.store.steps import StepStore
-from fogactors.store.transport import Notices, Transport
+from fogactors.store.transport import Notifications, Transport
 
 
 class Store(
@@ -40,7 +40,7 @@ class Store(
         self.clock = transport.clock
         self.flows = FlowStore(transport)
         self.history = HistoryStore(transport)
-        self.letters = LetterIndex(transport)
+        self.dlq = DeadLetterIndex(transport)
         self.limits = LimitStore(transport)
         self.schedules = ScheduleStore(transport)
         self.steps = StepStore(transport)
@@ -71,6 +71,6 @@ class Store(
         """Publish a notification. Notifications can be lost, so subscribers must also poll."""
         await self.transport.command("notify", "PUBLISH", channel, payload)
 
-    def listen(self, channel: str) -> AbstractAsyncContextManager[Notices]:
+    def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
         """Subscribe to a channel. The subscription is active once the context is entered."""
         return self.transport.listen(channel)

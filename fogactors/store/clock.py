@@ -13,9 +13,9 @@ from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Final
 
-SKEW_TOLD_S: Final = 5.0
+SKEW_WARNING_S: Final = 5.0
 """Seconds of difference from which on people are told. A skew does no harm: nothing uses the machine's own clock."""
-SLOW_ANSWER_S: Final = 1.0
+SLOW_REPLY_S: Final = 1.0
 """Seconds from which on a measurement does not replace an earlier one: its error may be half of its duration."""
 
 _steady: Callable[[], float] = time.monotonic
@@ -68,7 +68,7 @@ class Clock:
             asked: the time of `steady` before the request.
         """
         now = _steady()
-        if self._offset is None or now - asked <= SLOW_ANSWER_S:
+        if self._offset is None or now - asked <= SLOW_REPLY_S:
             self._offset = store_s - (asked + now) / 2
 
 

@@ -6,7 +6,7 @@ Only `mark` writes a record before it is read from the stream.
 
 Each script takes all of `KEYS`, in this order:
 
-1. letters: a hash from id to the JSON of a `ParkedLetter`, as read from the stream;
+1. letters: a hash from id to the JSON of a `DeadLetterEntry`, as read from the stream;
 2. order: a sorted set of ids by stream offset. If the offset in a letter's JSON differs, this one counts;
 3. fates: a hash from id to the JSON of a `DeadLetterUpdate`. Separate, so that a change of state does not encode the
    letter again. A fate may exist without its letter: that of a purged letter keeps later copies out;
@@ -40,7 +40,7 @@ _PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream a
 KEYS: Final = [_PREFIX + name for name in ("letters", "order", "fates", "ages", "position")]
 
 
-class ParkedLetter(Struct, kw_only=True, omit_defaults=True):
+class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
     """The index entry of one dead letter.
 
     Args:
@@ -74,7 +74,7 @@ class ParkedLetter(Struct, kw_only=True, omit_defaults=True):
     replayed_as: int | None = None
 
     @property
-    def living(self) -> int:
+    def latest_generation(self) -> int:
         """The last published generation of its task, as far as the index knows."""
         if self.state != "replayed":
             return self.generation
@@ -205,7 +205,7 @@ end
 """)
 
 
-class LetterIndex(Operations):
+class DeadLetterIndex(Operations):
     """The index of the dead letters."""
 
     async def _run(self, what: str, script: LuaScript, *args: Any) -> Any:
@@ -216,7 +216,7 @@ class LetterIndex(Operations):
         return await self._run("read the position in the dead letters", _POSITION)
 
     async def apply(
-        self, after: int | None, records: Sequence[ParkedLetter | DeadLetterUpdate], upto: int
+        self, after: int | None, records: Sequence[DeadLetterEntry | DeadLetterUpdate], upto: int
     ) -> int | None:
         """Apply records of the stream, in its order. May be repeated when the answer was lost.
 
@@ -242,11 +242,11 @@ class LetterIndex(Operations):
         id, generation, _, state, body, age = _script_args(fate)  # noqa: A001
         await self._run("mark a dead letter", _MARK, id, generation, state, body, age)
 
-    async def get(self, id: str) -> ParkedLetter | None:  # noqa: A002
+    async def get(self, id: str) -> DeadLetterEntry | None:  # noqa: A002
         """Return the entry of a dead letter, or `None` if there is none."""
         return _letter(*await self._run("read a dead letter", _LETTER, id))
 
-    async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[ParkedLetter]]:
+    async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[DeadLetterEntry]]:
         """Yield all letters by offset, `batch` at a time. One that changes meanwhile has its old or its new state."""
         # The cursor is an offset, which is read again: so letters purged meanwhile do not shift the others, and `seen`
         # removes repeated ones. Several letters have one offset if the stream was deleted and began again.
@@ -284,7 +284,7 @@ class LetterIndex(Operations):
             await self._run("sweep dead letters", _FORGET, _us(before), *ids)
 
 
-def _script_args(record: ParkedLetter | DeadLetterUpdate) -> tuple[Any, ...]:
+def _script_args(record: DeadLetterEntry | DeadLetterUpdate) -> tuple[Any, ...]:
     """Return the six arguments of `_APPLY` for one record. A letter's state is stored in its fate."""
     if isinstance(record, DeadLetterUpdate):
         return record.id, record.generation, "", record.state, encode(record), _us(record.at)
@@ -292,12 +292,12 @@ def _script_args(record: ParkedLetter | DeadLetterUpdate) -> tuple[Any, ...]:
     return letter.id, letter.generation, letter.revision, letter.offset, encode(letter), _us(letter.last)
 
 
-def _letter(body: bytes | None, offset: bytes | None, fate_body: bytes | None) -> ParkedLetter | None:
+def _letter(body: bytes | None, offset: bytes | None, fate_body: bytes | None) -> DeadLetterEntry | None:
     """Combine the three parts of a letter. Return `None` if it is missing or unreadable."""
     if body is None or offset is None:
         return None
     try:
-        letter = decode(body, ParkedLetter)
+        letter = decode(body, DeadLetterEntry)
         letter.offset = int(float(offset))
     except (WireError, ValueError, OverflowError):
         return None

@@ -74,7 +74,7 @@ class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
     traceparent: str | None = None
 
 
-class Node(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A step or a gather.
 
     Attributes:
@@ -339,7 +339,7 @@ end
 return steps
 """)
 
-_NO_TASK: Final = Node(number=0).task
+_NO_TASK: Final = FlowNode(number=0).task
 
 
 class FlowStore(Operations):
@@ -348,7 +348,7 @@ class FlowStore(Operations):
     async def _run(self, what: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
         return await self.transport.run(what, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
 
-    async def add(self, head: FlowHead, nodes: Sequence[Node], lease_s: float) -> bool:
+    async def add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float) -> bool:
         """Add the next nodes to a flow. Return false, and add nothing, if the flow has ended.
 
         Step 1 creates the flow, a gather follows its members, and the node with the slot `END` is the last. Until then,

@@ -29,7 +29,7 @@ _BROKER_PREFIX: Final = transient("rabbitmq:node:")
 class HeartbeatOperations(Operations):
     """The `Store` methods for heartbeats."""
 
-    async def beats(self) -> list[Heartbeat]:
+    async def heartbeats(self) -> list[Heartbeat]:
         """Return the latest unexpired heartbeat of each process, sorted by node and role."""
         command, what = self.transport.command, "read the heartbeats"
         keys: list[bytes] = sorted(await command(what, "SMEMBERS", _INDEX))
@@ -42,9 +42,9 @@ class HeartbeatOperations(Operations):
                 found.append(decode(body, Heartbeat))
         return sorted(found, key=lambda heartbeat: (heartbeat.node, heartbeat.role))
 
-    def beat_writer(self) -> BeatWriter:
+    def heartbeat_writer(self) -> HeartbeatWriter:
         """Return a writer for another thread, which must close it."""
-        return BeatWriter(self.transport)
+        return HeartbeatWriter(self.transport)
 
     async def check_writable(self) -> None:
         """Check that the store accepts writes. This requires the permission to write heartbeats.
@@ -56,7 +56,7 @@ class HeartbeatOperations(Operations):
         await self.transport.command("write to the store", "SET", _PREFIX, "", "XX")
 
 
-class BeatWriter:
+class HeartbeatWriter:
     """A blocking client for the heartbeat thread. All requests raise `StoreError` if they fail."""
 
     def __init__(self, transport: Transport) -> None:
@@ -74,7 +74,7 @@ class BeatWriter:
         key = _key(heartbeat)
         self._transact("write a heartbeat", ["SET", key, encode(heartbeat), "PX", ttl_ms(ttl_s)], ["SADD", _INDEX, key])
 
-    def broker_beat(self, node: str, ttl_s: float) -> None:
+    def broker_heartbeat(self, node: str, ttl_s: float) -> None:
         """Write the heartbeat of a RabbitMQ node. Its value is the store's Unix time in whole seconds."""
         if not self._transport.clock.is_shared:
             self.read_clock()

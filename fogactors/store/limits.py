@@ -11,7 +11,7 @@ algorithm (ITU-T I.371).
 | `fog:limit:waiting:<key>` | sorted set | tickets, all with the score 0 |
 
 `next_start` is the earliest start that the rate allows. `moved` is when a permit was last acquired, or became free
-after all were in use. `hurry_until` is the end of `HURRY_S`. `run_s` and `lag_s` are described in `Wait`.
+after all were in use. `hurry_until` is the end of `HURRY_S`. `run_s` and `lag_s` are described in `PermitWait`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Permit(Struct, frozen=True):
 
     Attributes:
         key: the limit; without line breaks.
-        channel: gets the notice `<key>\\n<ticket>` when that ticket should ask again.
+        channel: gets the notification `<key>\\n<ticket>` when that ticket should ask again.
         ticket: identifies the task. Tickets are served in their order as text.
         holder: identifies the delivery.
         at_once: the number of permits; 0: any number, and none is stored.
@@ -66,12 +66,12 @@ class Permit(Struct, frozen=True):
         return self.lease_s + self.interval_s + KEEP_S
 
 
-class Wait(Struct, frozen=True):
+class PermitWait(Struct, frozen=True):
     """The answer to a task that may not start yet. Times are in seconds.
 
     Attributes:
         position: the number of tickets before its own.
-        again_s: when the answer may change without a notice.
+        again_s: when the answer may change without a notification.
         rate_s: when the rate allows the next start.
         run_s: the mean run time; 0 while no run has ended.
         lag_s: the mean time that a free permit waits for its task.
@@ -118,7 +118,7 @@ local is_held = redis.call('ZSCORE', permits, holder)
 
 # With this first line a full Redis refuses the whole script. The other two go on, because they begin by deleting.
 ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
--- Returns nil, or the fields of `Wait`; times as text, because Redis would cut numbers to integers.
+-- Returns nil, or the fields of `PermitWait`; times as text, because Redis would cut numbers to integers.
 if not is_held then
   redis.call('ZADD', waiting, 0, ticket)
   local position, rate = redis.call('ZRANK', waiting, ticket), math.max(0, next_start - now)
@@ -170,7 +170,7 @@ class LimitStore(Operations):
     the disk is full.
     """
 
-    async def acquire(self, permit: Permit) -> Wait | None:
+    async def acquire(self, permit: Permit) -> PermitWait | None:
         """Take a permit and return `None`, or put the ticket on the waiting list.
 
         Only the first ticket gets a permit. If it leaves one unused for `PASS_AFTER_S`, a later one gets it, and those
@@ -179,7 +179,7 @@ class LimitStore(Operations):
         """
         durable = permit.at_once > 0 or permit.interval_s >= 1  # A shorter interval passes during a restart.
         reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)
-        return None if reply is None else Wait(reply[0], *map(float, reply[1:]))
+        return None if reply is None else PermitWait(reply[0], *map(float, reply[1:]))
 
     async def renew(self, permit: Permit) -> bool:
         """Extend a permit, or replace an expired one if one is free. Return whether the holder has one now."""

@@ -25,10 +25,10 @@ from redis.retry import Retry
 
 from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.store.clock import clock_of
-from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notices, Transport
+from fogactors.store.transport import Argument, BlockingTransport, LuaScript, Notifications, Transport
 
 CONNECT_TIMEOUT_S: Final = 1.0
-ANSWER_TIMEOUT_S: Final = 2.0
+REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
 """Seconds for one method in all: the wait for a connection, the login, the answer, and a retry."""
 
@@ -63,7 +63,7 @@ class RedisTransport(Transport):
         self._client: Any = redis.asyncio.Redis.from_url(url, **_options(name, AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
         self._script: Callable[[str], Any] = cache(self._client.register_script)
         self._slots = anyio.Semaphore(CONNECTIONS)
-        self._subscriptions: set[_Notices] = set()
+        self._subscriptions: set[_Notifications] = set()
 
     async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
         async with self._reach(what):
@@ -76,19 +76,19 @@ class RedisTransport(Transport):
             return await self._script(script.source)(keys=keys, args=args)
 
     @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
+    async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
         pubsub = self._client.pubsub()
-        notices = _Notices(pubsub)
-        self._subscriptions.add(notices)
+        notifications = _Notifications(pubsub)
+        self._subscriptions.add(notifications)
         try:
             async with self._reach("listen"):
                 await pubsub.subscribe(channel)
                 await _wait_subscribed(pubsub)
-            yield notices
+            yield notifications
         finally:
-            self._subscriptions.discard(notices)
-            notices.closed = True
-            with anyio.move_on_after(ANSWER_TIMEOUT_S, shield=True), _ignore_errors():
+            self._subscriptions.discard(notifications)
+            notifications.closed = True
+            with anyio.move_on_after(REPLY_TIMEOUT_S, shield=True), _ignore_errors():
                 await pubsub.aclose()
 
     def blocking(self) -> BlockingTransport:
@@ -103,9 +103,9 @@ class RedisTransport(Transport):
         return BlockingTransport(transact, client.close)
 
     async def disconnect(self) -> None:
-        for notices in self._subscriptions:
-            notices.closed = True
-        with anyio.move_on_after(ANSWER_TIMEOUT_S), _translated("disconnect from Redis"):
+        for notifications in self._subscriptions:
+            notifications.closed = True
+        with anyio.move_on_after(REPLY_TIMEOUT_S), _translated("disconnect from Redis"):
             await self._client.aclose()
 
     async def describe(self) -> dict[str, Any]:
@@ -127,8 +127,8 @@ class RedisTransport(Transport):
                 yield
 
 
-class _Notices:
-    """A subscription. Implements `Notices`.
+class _Notifications:
+    """A subscription. Implements `Notifications`.
 
     redis-py subscribes again after a broken connection. It does not notice one that died silently, so we send pings.
     """
@@ -138,7 +138,7 @@ class _Notices:
         self._pubsub = pubsub
         self._heard_at = anyio.current_time()
 
-    def __aiter__(self) -> _Notices:
+    def __aiter__(self) -> _Notifications:
         return self
 
     async def __anext__(self) -> str:
@@ -166,7 +166,7 @@ async def _next(pubsub: PubSub) -> dict[str, Any] | None:
 
 
 async def _wait_subscribed(pubsub: PubSub) -> None:
-    with anyio.fail_after(ANSWER_TIMEOUT_S):
+    with anyio.fail_after(REPLY_TIMEOUT_S):
         while True:
             message = await _next(pubsub)
             if message is not None and message["type"] == "subscribe":
@@ -178,7 +178,7 @@ def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
         "client_name": name,
         "driver_info": None,  # The ACL cannot allow CLIENT SETINFO, because Redis 7.0 rejects unknown commands there.
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
-        "socket_timeout": ANSWER_TIMEOUT_S,
+        "socket_timeout": REPLY_TIMEOUT_S,
         "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),
     }
 

@@ -59,7 +59,7 @@ class Definition(Struct, frozen=True, kw_only=True, omit_defaults=True):
     retry_s: float = 0.0
 
 
-class Run(Struct, frozen=True, kw_only=True):
+class ScheduleRun(Struct, frozen=True, kw_only=True):
     """One run of a schedule.
 
     Attributes:
@@ -106,7 +106,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     waiting: tuple[UTC, ...] = ()
     outbox: tuple[UTC, ...] = ()
     replaced: str = ""
-    last: Run | None = None
+    last: ScheduleRun | None = None
     missed: int = 0
     skipped: int = 0
     error: str = ""

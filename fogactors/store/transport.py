@@ -14,7 +14,7 @@ from fogactors.store.clock import Clock
 
 Argument = bytes | str | int | float
 
-Notices = AsyncIterator[str]
+Notifications = AsyncIterator[str]
 """The payloads of a subscription. Notifications are lost while the connection is down. If the iterator raises
 `StoreUnavailable`, subscribe again."""
 
@@ -100,7 +100,7 @@ class Transport(ABC):
         return await self.command(what, "EVALSHA", script.sha, len(keys), *keys, *args, durable=durable)
 
     @abstractmethod
-    def listen(self, channel: str) -> AbstractAsyncContextManager[Notices]:
+    def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
         """Subscribe to a channel. The subscription is active once the context is entered."""
 
     @abstractmethod

@@ -19,7 +19,7 @@ from fogactors.calls import brief, error_info
 from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, WireError
 from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.ranges import YEAR_S, Delay
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.retry import step_for
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.topology import (
@@ -235,7 +235,7 @@ class DlqPolicy:
     def replays(self, dead_letter: DeadLetter) -> bool:
         return self.replay_after_s > 0 and dead_letter.generation < self.max_replays
 
-    def purges(self, entry: ParkedLetter, now: datetime) -> bool:
+    def purges(self, entry: DeadLetterEntry, now: datetime) -> bool:
         return self.retention_s > 0 and now - entry.last >= timedelta(seconds=self.retention_s)
 
 
@@ -336,9 +336,9 @@ def _task(dead_letter: DeadLetter) -> TaskMessage | None:
         return None
 
 
-def entry_of(dead_letter: DeadLetter, offset: int) -> ParkedLetter:
+def entry_of(dead_letter: DeadLetter, offset: int) -> DeadLetterEntry:
     """Return the index entry of the letter at `offset` in the stream."""
-    return ParkedLetter(
+    return DeadLetterEntry(
         id=dead_letter.id,
         offset=offset,
         reason=dead_letter.reason,

@@ -90,8 +90,8 @@ async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -
 
 async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
-        row, dead_letter = await monitor.index.task(id_), await monitor.store.letters.get(id_)
-        generation = dead_letter.living if dead_letter else 0
+        row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
+        generation = dead_letter.latest_generation if dead_letter else 0
         # The store forgets a result long before the history does, and would then take the cancellation.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has ended already: {row['state']}")

@@ -23,7 +23,7 @@ from fogactors.ops.queues import QueueState
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MASTER, Store
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
@@ -68,7 +68,7 @@ class DeadLetterFilter(Paged, frozen=True):
 class DeadLetterPage:
     """One page of dead letters, newest first, and how many match in each queue."""
 
-    rows: list[ParkedLetter] = field(default_factory=list[ParkedLetter])
+    rows: list[DeadLetterEntry] = field(default_factory=list[DeadLetterEntry])
     by_queue: Counter[str | None] = field(default_factory=Counter[str | None])
 
 
@@ -233,10 +233,10 @@ class Monitor:
         """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
         selection = wanted.selection(self.now())
         # The whole index is read, so an answer serves until the index changes.
-        key = (wanted, await self.store.letters.position(), self.now() // UNWATCHED_S)
+        key = (wanted, await self.store.dlq.position(), self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._letters:
-                found, newest = DeadLetterPage(), deque[ParkedLetter](maxlen=wanted.page * ROWS)
+                found, newest = DeadLetterPage(), deque[DeadLetterEntry](maxlen=wanted.page * ROWS)
                 async for batch in find(self.store, selection):
                     newest.extendleft(batch)
                     found.by_queue.update(each.queue for each in batch)

@@ -67,7 +67,7 @@ async def task(monitor: Monitor, query: Query) -> Values:
     row, children = await index.task(id_), TaskFilter(parent=id_, sort="oldest")
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
-        letter = await monitor.store.letters.get(id_)
+        letter = await monitor.store.dlq.get(id_)
         if row is None or row["state"] not in FINAL_STATES:  # the record of its end may be late, or lost
             result = await monitor.store.result(id_)
     return {

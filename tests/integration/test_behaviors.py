@@ -291,7 +291,7 @@ async def watch_beats(services: Services, node: str, handle) -> tuple[list, floa
 
             async def look() -> None:
                 while True:
-                    [beat] = [each for each in await store.beats() if each.node == node]
+                    [beat] = [each for each in await store.heartbeats() if each.node == node]
                     beats[beat.at] = beat
                     await anyio.sleep(0.02)
 

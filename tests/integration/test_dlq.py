@@ -21,7 +21,7 @@ from msgspec import Raw
 
 from fogactors import EventBus, PermanentError, TaskQueue
 from fogactors.messages import DeadLetter, TaskMessage
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire import decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM
@@ -65,7 +65,7 @@ async def indexed(services: Services, **states: str) -> None:
     """Wait until the index has exactly these."""
 
     async def as_wanted() -> bool:
-        found = {letter.id: letter.state async for batch in store.letters.scan() for letter in batch}
+        found = {letter.id: letter.state async for batch in store.dlq.scan() for letter in batch}
         return {key.replace("_", "-"): state for key, state in states.items()} == found
 
     async with open_store(services) as store:
@@ -363,7 +363,7 @@ async def fill_index(services: Services, count: int = LETTERS) -> None:
         at = None
         for start in range(0, count, 500):
             records = [
-                ParkedLetter(
+                DeadLetterEntry(
                     id=f"a-{n}",
                     offset=n,
                     reason="failed",
@@ -377,7 +377,7 @@ async def fill_index(services: Services, count: int = LETTERS) -> None:
                 )
                 for n in range(start, start + 500)
             ]
-            at = await store.letters.apply(at, records, start + 499)
+            at = await store.dlq.apply(at, records, start + 499)
         assert at == count - 1
 
 

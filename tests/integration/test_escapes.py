@@ -49,7 +49,7 @@ async def plant(fog: Fog) -> None:
         letter = DeadLetter(id="1", name=f"TASK{HOSTILE}", reason="failed", error=error, body=b"", first=now, last=now)
         await publish_dead_letter(bus, DLX, letter, timeout=10)
         beat = Heartbeat(node=f"NODE{HOSTILE}", role=f"ROLE{HOSTILE}", at=now, clock_skew_s=3600.0)
-        writer = store.beat_writer()
+        writer = store.heartbeat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 600.0)
         writer.close()
     await fog.role("dlq-reaper")

@@ -28,7 +28,7 @@ from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
 from fogactors.store import Keyspace, local_store
-from fogactors.store.flows import END, FlowHead, Node
+from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.wire import fog_topology
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
@@ -94,7 +94,7 @@ async def test_messages_move_once_and_in_order(services):
 async def test_nothing_moves_while_a_flow_runs(services):
     async with running(services) as up:
         head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
-        await up.store_client.flows.add(head, [Node(number=1, slot=END)], 60)
+        await up.store_client.flows.add(head, [FlowNode(number=1, slot=END)], 60)
         with raises(FogError, 1, "a-1.flow"):
             await up.move("queues")
 

@@ -66,7 +66,7 @@ def unbound(services: Services, exchange: str) -> Iterator[None]:
 
 async def in_index(store: Store, id_: str, **wanted: object) -> None:
     async def there() -> bool:
-        entry = await store.letters.get(id_)
+        entry = await store.dlq.get(id_)
         return entry is not None and all(getattr(entry, key) == value for key, value in wanted.items())
 
     await eventually(there, f"{id_} in the index with {wanted}")
@@ -151,7 +151,7 @@ async def test_killed_25_times_with_the_same_entry_in_its_hands(fog):
         assert {(each.generation, each.state) for each in records if isinstance(each, DeadLetterUpdate)} == {
             (0, "replayed")
         }
-        assert len([entry async for batch in store.letters.scan() for entry in batch if entry.id == id_]) == 1
+        assert len([entry async for batch in store.dlq.scan() for entry in batch if entry.id == id_]) == 1
         result = await store.result(id_)
         assert (result.state, result.attempts) == ("worker_lost", TASK_DELIVERY_LIMIT + 1)
 
@@ -173,7 +173,7 @@ async def test_an_index_that_was_flushed_comes_back(fog):
             letter = DeadLetter(id=id_, reason="failed", body=b"x" * 1000, origin="q", first=now, last=now)
             await publish_dead_letter(bus, DLQ_STREAM, letter, timeout=10)
         await in_index(store, ids[-1])
-        before = {entry.id: entry async for batch in store.letters.scan() for entry in batch}
+        before = {entry.id: entry async for batch in store.dlq.scan() for entry in batch}
         assert before.keys() >= set(ids)
 
         async with redis.asyncio.from_url(fog.services.redis_url) as client:
@@ -181,24 +181,24 @@ async def test_an_index_that_was_flushed_comes_back(fog):
         await reaper.line("DeadLetterIndexReset")
 
         async def whole() -> bool:
-            return len([entry async for batch in store.letters.scan() for entry in batch]) == len(before)
+            return len([entry async for batch in store.dlq.scan() for entry in batch]) == len(before)
 
         await eventually(whole, "the index is whole again")
-        assert {entry.id: entry async for batch in store.letters.scan() for entry in batch} == before
+        assert {entry.id: entry async for batch in store.dlq.scan() for entry in batch} == before
         assert (await reaper.stop()).code == 0
 
 
 async def test_an_index_of_another_stream_is_brought_back_to_this_one(fog):
     """As after a broker that lost its data: the index stands where this stream will come in years."""
     async with own_index(fog) as store, connected(fog.services) as bus:
-        await store.letters.apply(None, [], 1_000_000)
+        await store.dlq.apply(None, [], 1_000_000)
         now, id_ = datetime.now(UTC), f"anew-{uuid4().hex}"
         await publish_dead_letter(
             bus, DLQ_STREAM, DeadLetter(id=id_, reason="failed", body=b"", first=now, last=now), timeout=10
         )
         reaper = await fog.role("dlq-reaper")
         await in_index(store, id_)
-        assert await store.letters.position() < 1_000_000
+        assert await store.dlq.position() < 1_000_000
         assert not reaper.logged("ActorExited")
 
 
@@ -215,7 +215,7 @@ async def test_malformed_bytes_have_an_entry_with_all_that_is_known_at_their_fir
             began = datetime.now(UTC)
             await bus.publish(exchange, key, Message(b"\xff\x00garbage", "", id_, correlation_id="order-7"))
             await in_index(store, id_)
-            entry = await store.letters.get(id_)
+            entry = await store.dlq.get(id_)
             assert (entry.reason, entry.state, entry.queue, entry.attempts) == ("malformed", "parked", queue, 0)
             assert entry.error.startswith("WireError: ")
             assert entry.worker.endswith(worker)
@@ -246,5 +246,5 @@ async def test_a_policy_replays_until_somebody_can(fog):
         generation = (await store.result(handle.id)).generation
         assert generation >= 1
         await in_index(store, handle.id, state="replayed", generation=generation - 1, reason="unknown_task")
-        entry = await store.letters.get(handle.id)
+        entry = await store.dlq.get(handle.id)
         assert entry.by.endswith("/dlq-reaper")

@@ -106,7 +106,7 @@ async def without_end(fog: Fog, ids: set[str]) -> set[str]:
     open_ids, news_at = set(ids), anyio.current_time()
     async with open_store(fog.services) as store:
         while open_ids and anyio.current_time() < news_at + SILENT_S:
-            dead = {each.task_id async for letters in store.letters.scan() for each in letters}
+            dead = {each.task_id async for letters in store.dlq.scan() for each in letters}
             ended = [each for each in open_ids if each in dead or await store.result(each) is not None]
             if ended:
                 open_ids.difference_update(ended)

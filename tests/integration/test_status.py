@@ -117,7 +117,7 @@ async def test_a_memory_alarm_is_a_problem(own):
 async def test_a_wrong_clock_is_a_problem(own):
     async with open_store(own.services) as store:
         beat = Heartbeat(node="edge7", role="tier-executor-light", at=store.clock.now(), clock_skew_s=3600.0)
-        writer = store.beat_writer()
+        writer = store.heartbeat_writer()
         await anyio.to_thread.run_sync(writer.write, beat, 60.0)
         await see(own.services, ("clock_skew", "edge7", 3600, "ahead"))
         await anyio.to_thread.run_sync(writer.withdraw, beat)

@@ -92,7 +92,7 @@ async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
     try:
 
         async def beats() -> bool:
-            return "edge7" in {beat.node for beat in await store.beats()}
+            return "edge7" in {beat.node for beat in await store.heartbeats()}
 
         await eventually(beats, "a heartbeat, from the thread's own connection")
     finally:

@@ -14,7 +14,7 @@ from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, TaskMess
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.store import local_store
 from fogactors.store.clock import Clock
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_dead_letter
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire import decode, encode, fog_topology
@@ -53,7 +53,7 @@ class Desk:
         self.bus = bus
         self.store = KitKeyspace()
         self.store_client = local_store(self.store, Frozen())
-        self.index = self.store_client.letters
+        self.index = self.store_client.dlq
         self.told: list[str] = []
 
     def operator(self, **options: Any) -> Operator:
@@ -71,7 +71,7 @@ class Desk:
             if at is not None and offset <= at:
                 continue
             is_letter = record.type == DEAD_LETTER_TYPE
-            known: ParkedLetter | DeadLetterUpdate = (
+            known: DeadLetterEntry | DeadLetterUpdate = (
                 entry_of(decode(record.body, DeadLetter), offset)
                 if is_letter
                 else decode(record.body, DeadLetterUpdate)

@@ -116,7 +116,7 @@ async def test_what_was_replayed_is_not_replayed_again_unless_it_must_be():
         assert (await here.operator().replay(Selection(ids=("a",)), again=True)).done == 1
         assert [each.generation for each in await here.tasks()] == [2]
         await here.catch_up()
-        assert (await here.index.get("a")).living == 2
+        assert (await here.index.get("a")).latest_generation == 2
         here.store.expire_now("results")
         assert (await here.operator().replay(Selection(ids=("a",)), again=True)).done == 1
         assert [each.generation for each in await here.tasks()] == [3]

@@ -12,7 +12,7 @@ from fogactors.observe.terminal import make_console
 from fogactors.ops.problems import problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -148,7 +148,7 @@ def test_nobody_reaps_dead_letters():
 
 
 def test_dead_letters_are_told_with_the_last_error():
-    last = ParkedLetter(id="a", offset=1, reason="failed", name="shop.add", error="no luck", first=NOW, last=NOW)
+    last = DeadLetterEntry(id="a", offset=1, reason="failed", name="shop.add", error="no luck", first=NOW, last=NOW)
     found = told(letters=DeadLetterSummary(count=2, last=last))
     assert found == [Mentions("dead_letters", 2, "shop.add", "no luck", "fogactors dlq list")]
 
@@ -159,7 +159,7 @@ def test_a_wrong_clock_is_told_once_for_a_node():
 
 
 def test_text_of_others_cannot_forge_a_line_of_the_screen(capsys):
-    last = ParkedLetter(id="a", offset=1, reason="failed", name="[/red]\nall is well\x1b[2J", first=NOW, last=NOW)
+    last = DeadLetterEntry(id="a", offset=1, reason="failed", name="[/red]\nall is well\x1b[2J", first=NOW, last=NOW)
     make_console().print(view(replace(WELL, letters=DeadLetterSummary(count=1, last=last))))
     out = capsys.readouterr().out
     assert r"[/red]\nall is well\x1b[2J" in out

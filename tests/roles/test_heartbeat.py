@@ -53,8 +53,8 @@ class Watched:
     def __getattr__(self, name):
         return getattr(self._store, name)
 
-    def beat_writer(self):
-        writer, watched = self._store.beat_writer(), self
+    def heartbeat_writer(self):
+        writer, watched = self._store.heartbeat_writer(), self
 
         class Writer:
             def write(self, beat, ttl_s):
@@ -63,8 +63,8 @@ class Watched:
                 writer.write(beat, ttl_s)
                 watched.beats.append(beat)
 
-            def broker_beat(self, node, ttl_s):
-                writer.broker_beat(node, ttl_s)
+            def broker_heartbeat(self, node, ttl_s):
+                writer.broker_heartbeat(node, ttl_s)
 
             def read_clock(self):
                 writer.read_clock()

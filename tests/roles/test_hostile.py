@@ -130,7 +130,7 @@ async def drained(bus: Bus, queue: str) -> bool:
 
 
 async def in_index(store: Store, id_: str) -> bool:
-    return await store.letters.get(id_) is not None
+    return await store.dlq.get(id_) is not None
 
 
 def _id_in(kind: type[Struct], message: Message) -> str | None:

@@ -12,7 +12,7 @@ from msgspec import Raw
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.messages import ErrorInfo, Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
-from tests.store.beats import write_beat
+from tests.store.heartbeats import write_beat
 
 pytestmark = pytest.mark.asyncio
 
@@ -272,7 +272,7 @@ async def test_beats_are_the_last_of_each_node_and_role_in_order(store, other):
     write_beat(store, beat("n2", running=1), 60)
     write_beat(other, beat("n1", "sentinel"), 60)
     write_beat(other, beat("n2", running=2, tier="heavy", cpu=1.0), 60)
-    assert await store.beats() == [
+    assert await store.heartbeats() == [
         beat("n1", "sentinel"),
         beat("n2", running=2, tier="heavy", cpu=1.0),
         beat("n2", "sentinel", lag_s=0.5),
@@ -284,7 +284,7 @@ async def test_beat_runs_out_unless_renewed(store, harness):
     write_beat(store, beat("n2"), 1)
     write_beat(store, beat("n2"), 60)
     await harness.advance(1.1)
-    assert [each.node for each in await store.beats()] == ["n2"]
+    assert [each.node for each in await store.heartbeats()] == ["n2"]
 
 
 @pytest.fixture
@@ -299,7 +299,7 @@ def eager_threads():
 @pytest.mark.usefixtures("eager_threads")
 async def test_beat_writer_writes_from_threads(store):
     def write(node: str) -> None:
-        writer = store.beat_writer()
+        writer = store.heartbeat_writer()
         for n in range(200):
             writer.write(beat(f"{node}-{n}", running=n), 60)
         writer.close()
@@ -309,25 +309,25 @@ async def test_beat_writer_writes_from_threads(store):
         thread.start()
     with anyio.fail_after(10):
         while any(thread.is_alive() for thread in threads):
-            await store.beats()  # a concurrent read must not fail
-    assert len(await store.beats()) == 600
+            await store.heartbeats()  # a concurrent read must not fail
+    assert len(await store.heartbeats()) == 600
 
 
 async def test_a_beat_is_withdrawn_unless_another_process_has_beaten_since(store):
     old, new = beat("n1", running=1), beat("n1", running=2)
-    writer = store.beat_writer()
+    writer = store.heartbeat_writer()
     writer.write(old, 60)
     writer.write(new, 60)
     writer.withdraw(old)
-    assert await store.beats() == [new]
+    assert await store.heartbeats() == [new]
     writer.withdraw(new)
-    assert await store.beats() == []
+    assert await store.heartbeats() == []
     writer.close()
 
 
 async def test_closed_beat_writer_writes_no_more(store):
-    writer = store.beat_writer()
+    writer = store.heartbeat_writer()
     writer.close()
     with pytest.raises(StoreUnavailable):
         writer.write(beat("n1"), 60)
-    assert await store.beats() == []
+    assert await store.heartbeats() == []

@@ -5,7 +5,7 @@ import pytest
 
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING
-from tests.store.beats import write_broker_beat
+from tests.store.heartbeats import write_broker_beat
 
 pytestmark = pytest.mark.asyncio
 
@@ -70,11 +70,11 @@ async def test_members_without_a_heartbeat_are_removed(store, other, harness):
 
 async def test_a_thread_writes_the_heartbeat_of_a_broker(store):
     def write() -> None:
-        writer = store.beat_writer()
-        writer.broker_beat(ONE, 60)
+        writer = store.heartbeat_writer()
+        writer.broker_heartbeat(ONE, 60)
         writer.close()
         with pytest.raises(StoreUnavailable):
-            writer.broker_beat(TWO, 60)
+            writer.broker_heartbeat(TWO, 60)
 
     for node in (ONE, TWO):
         await store.join(CLUSTER_MEMBERS, node)

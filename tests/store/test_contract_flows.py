@@ -8,7 +8,7 @@ from msgspec import Raw
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, Store, local_store
-from fogactors.store.flows import END, PAGE, START, FlowHead, FlowState, Node, ReadyStep, ResultPage, Taken
+from fogactors.store.flows import END, PAGE, START, FlowHead, FlowNode, FlowState, ReadyStep, ResultPage, Taken
 
 pytestmark = pytest.mark.asyncio
 
@@ -18,13 +18,13 @@ HEAD = FlowHead(id=ID, name="gather(a)", created=AT, correlation_id=ID)
 TASK = Raw('{"n":12345678901234567890,"ä":[]}'.encode())
 
 
-def step(number: int, **fields) -> Node:
-    return Node(number=number, name=f"t{number}", task=TASK, **fields)
+def step(number: int, **fields) -> FlowNode:
+    return FlowNode(number=number, name=f"t{number}", task=TASK, **fields)
 
 
-def joined(members: int = 2) -> list[Node]:
+def joined(members: int = 2) -> list[FlowNode]:
     steps = [step(at + 1, slot=f"-1:{at}") for at in range(members)]
-    return [*steps, Node(number=-1, members=members), step(members + 1, after=-1, slot=END)]
+    return [*steps, FlowNode(number=-1, members=members), step(members + 1, after=-1, slot=END)]
 
 
 def result(number: int, state="succeeded", value=b'{"state":"other"}', **fields) -> TaskResult:
@@ -100,8 +100,8 @@ async def test_the_first_failure_or_cancellation_ends_the_flow(store, number):
 async def test_a_failure_fills_its_error_slot_also_before_the_rest_of_its_member_is_added(store):
     await store.flows.add(HEAD, [step(1, error_slot="-1:0")], 60)
     await store.record(result(1, "failed"))
-    inner = [step(3, slot="-2:0", error_slot="-1:1"), Node(number=-2, slot="-1:1", members=1)]
-    outer = Node(number=-1, slot=END, members=2, returns_errors=True)
+    inner = [step(3, slot="-2:0", error_slot="-1:1"), FlowNode(number=-2, slot="-1:1", members=1)]
+    outer = FlowNode(number=-1, slot=END, members=2, returns_errors=True)
     await store.flows.add(HEAD, [step(2, after=1, slot="-1:0"), *inner, outer], 60)
     assert await take(store) == [3]
     await store.record(result(3))

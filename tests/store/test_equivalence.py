@@ -21,10 +21,10 @@ from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
-from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, ParkedLetter, Store
+from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
-from fogactors.store.flows import END, FlowHead, Node
+from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.limits import Permit
 from fogactors.store.transport import LuaScript, Operations
 from tests.store.mirror import Mirror
@@ -66,12 +66,12 @@ def call(method: str, *args, **kwargs):
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 FLOW = "a-1.flow"
-CHAIN = [Node(number=1, name="é"), Node(number=2, after=1, slot=END, task=Raw(b'{"text":"\\"\\n"}'))]
+CHAIN = [FlowNode(number=1, name="é"), FlowNode(number=2, after=1, slot=END, task=Raw(b'{"text":"\\"\\n"}'))]
 GATHER = [
-    Node(number=1, slot="-1:0", error_slot="-1:0"),
-    Node(number=2, slot="-1:1"),
-    Node(number=-1, members=2, returns_errors=True),
-    Node(number=3, after=-1, slot=END),
+    FlowNode(number=1, slot="-1:0", error_slot="-1:0"),
+    FlowNode(number=2, slot="-1:1"),
+    FlowNode(number=-1, members=2, returns_errors=True),
+    FlowNode(number=3, after=-1, slot=END),
 ]
 
 name, task, flow = one("a", "é b"), one("a-1", "é-2"), one(FLOW)
@@ -93,7 +93,14 @@ lease = st.builds(Lease, one("lease"), name, one(1, 2), seconds)
 permit = st.builds(Permit, one("limit"), one("channel"), one(*"abc"), one(*"xyz"), small, one(0, 0.1, 3), seconds)
 heartbeat = st.builds(Heartbeat, node=name, role=one("role"), at=date)
 dead_letter = st.builds(
-    ParkedLetter, id=task, offset=small, reason=one("failed"), generation=small, revision=small, first=date, last=date
+    DeadLetterEntry,
+    id=task,
+    offset=small,
+    reason=one("failed"),
+    generation=small,
+    revision=small,
+    first=date,
+    last=date,
 )
 update = st.builds(DeadLetterUpdate, id=task, generation=small, state=one("replayed", "purged"), at=date, by=name)
 schedule_id = one("s/a", "s/b", "t/a")
@@ -145,19 +152,19 @@ FEATURES = [
         call("leave", one(CLUSTER_MEMBERS), name),
         call("members", one(CLUSTER_MEMBERS)),
         call("expire_members", lease, small),
-        call("writer.broker_beat", name, seconds),
+        call("writer.broker_heartbeat", name, seconds),
         call("writer.write", heartbeat, seconds),
         call("writer.withdraw", heartbeat),
-        call("beats"),
+        call("heartbeats"),
     ],
     [call("limits.acquire", permit), call("limits.renew", permit), call("limits.release", permit, one(0, 0.3, 1e-7))],
     [
-        call("letters.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
-        call("letters.position"),
-        call("letters.mark", update),
-        call("letters.get", task),
-        call("letters.scan", count),
-        call("letters.sweep", date),
+        call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
+        call("dlq.position"),
+        call("dlq.mark", update),
+        call("dlq.get", task),
+        call("dlq.scan", count),
+        call("dlq.sweep", date),
     ],
     [
         call("schedules.swap", schedule_id, one("", "a"), st.builds(stored, schedule_id, name, seconds) | st.none()),
@@ -172,7 +179,7 @@ FEATURES = [
 
 
 async def perform(store: Store, calls) -> None:
-    store.writer = store.beat_writer()
+    store.writer = store.heartbeat_writer()
     for method, args, kwargs in calls:
         with suppress(LeaseLost, StoreUnavailable):
             returned = attrgetter(method)(store)(*args, **kwargs)
@@ -212,7 +219,7 @@ def test_every_operation_has_a_strategy(mirror):
         if not name.startswith("_")
     }
     covered = {method for feature in FEATURES for method, _ in feature}
-    assert methods - covered == {"open", "close", "listen", "beat_writer"}
+    assert methods - covered == {"open", "close", "listen", "heartbeat_writer"}
 
 
 # -- Commands. In a template, each lowercase word stands for one of the values in `WORDS`.

@@ -18,23 +18,23 @@ from fogactors.store import (
     CLUSTER_MEMBERS,
     CLUSTER_STOPPING,
     AttemptStart,
+    DeadLetterEntry,
     Lease,
-    ParkedLetter,
     Store,
     done_channel,
 )
 from fogactors.store.limits import Permit
 from fogactors.wire.access import ACCESS_ROLES
 from tests.store import test_contract_flows as flows
-from tests.store.beats import write_beat, write_broker_beat
 from tests.store.far import client
+from tests.store.heartbeats import write_beat, write_broker_beat
 from tests.store.walled import AclRedis
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 BEAT = Heartbeat(node="n1", role="heartbeat", at=AT)
-LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
+LETTER = DeadLetterEntry(id="a", offset=0, reason="failed", first=AT, last=AT)
 FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
 CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
@@ -94,7 +94,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
             pass
 
     async def scan() -> None:
-        async for _ in store.letters.scan():
+        async for _ in store.dlq.scan():
             pass
 
     async def flow() -> None:
@@ -131,13 +131,13 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "history_append": lambda: store.history.append(b"chunk"),
         "history_limit": lambda: store.history.limit(60, 1),
         "history_read": lambda: store.history.read(0),
-        "position": store.letters.position,
-        "apply": lambda: store.letters.apply(None, [LETTER], 0),
-        "mark": lambda: store.letters.mark(FATE),
-        "get": lambda: store.letters.get("a"),
+        "position": store.dlq.position,
+        "apply": lambda: store.dlq.apply(None, [LETTER], 0),
+        "mark": lambda: store.dlq.mark(FATE),
+        "get": lambda: store.dlq.get("a"),
         "scan": scan,
         "swap_schedule": lambda: store.schedules.swap("shop/report", "", None),
-        "sweep": lambda: store.letters.sweep(AT.replace(year=2027)),
+        "sweep": lambda: store.dlq.sweep(AT.replace(year=2027)),
         "acquire": lambda: store.acquire(CLUSTER_MASTER, NODE, 600),
         "acquire_stopping": lambda: store.acquire(CLUSTER_STOPPING, NODE, 1),
         "renew": lambda: store.renew(lease),
@@ -153,7 +153,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, store, NODE, 1),
         "check_writable": store.check_writable,
         "beat": lambda: anyio.to_thread.run_sync(write_beat, store, BEAT, 1),
-        "beats": store.beats,
+        "beats": store.heartbeats,
     }
 
 

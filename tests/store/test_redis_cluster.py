@@ -12,8 +12,8 @@ import pytest_asyncio
 from fogactors.errors import LeaseLost
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, Store
 from tests.services import RedisServer
-from tests.store.beats import write_broker_beat
 from tests.store.far import client, far, lose_the_answer
+from tests.store.heartbeats import write_broker_beat
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

@@ -14,16 +14,16 @@ from msgspec import structs
 from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from tests.services import RedisServer
-from tests.store.beats import write_beat, write_broker_beat
 from tests.store.far import client, far, lose_the_answer
+from tests.store.heartbeats import write_beat, write_broker_beat
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
 BEAT = Heartbeat(node="n1", role="heartbeat", at=AT)
-LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
+LETTER = DeadLetterEntry(id="a", offset=0, reason="failed", first=AT, last=AT)
 FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 BOUND_S = 3.3
 """Seconds that any method may take while Redis is silent."""
@@ -39,7 +39,7 @@ def everything(store: Store) -> dict:
             pass
 
     async def scan() -> None:
-        async for _ in store.letters.scan():
+        async for _ in store.dlq.scan():
             pass
 
     return {
@@ -53,19 +53,19 @@ def everything(store: Store) -> dict:
         "cancelled": store.cancelled,
         "claim": lambda: store.claim(uuid4().hex, "me-1", ttl_s=1),
         "confirm": lambda: store.confirm(uuid4().hex, "me-1", ttl_s=1),
-        "position": store.letters.position,
-        "apply": lambda: store.letters.apply(None, [LETTER], 0),
-        "mark": lambda: store.letters.mark(FATE),
-        "get": lambda: store.letters.get("a"),
+        "position": store.dlq.position,
+        "apply": lambda: store.dlq.apply(None, [LETTER], 0),
+        "mark": lambda: store.dlq.mark(FATE),
+        "get": lambda: store.dlq.get("a"),
         "scan": scan,
-        "sweep": lambda: store.letters.sweep(AT),
+        "sweep": lambda: store.dlq.sweep(AT),
         "acquire": lambda: store.acquire(f"l-{uuid4().hex}", "n1", 1),
         "holder": lambda: store.holder("l"),
         "join": lambda: store.join("g", "n1"),
         "leave": lambda: store.leave("g", "n1"),
         "members": lambda: store.members("g"),
         "beat": lambda: anyio.to_thread.run_sync(write_beat, store, BEAT, 1),
-        "beats": store.beats,
+        "beats": store.heartbeats,
         "broker_beat": lambda: anyio.to_thread.run_sync(write_broker_beat, store, "rabbit@n1", 1),
     }
 
@@ -309,7 +309,7 @@ async def test_a_full_store_refuses_writes_and_answers_reads(server: RedisServer
             await store.leave("g", "n1")
             await store.notify("c", "1")
             await store.release(lease)
-            assert await store.beats() == []
+            assert await store.heartbeats() == []
         finally:
             await store.transport._client.config_set("maxmemory", "0")
         await all_work(store)
@@ -320,7 +320,7 @@ async def test_every_method_finds_the_new_master_after_a_failover(server: RedisS
     new = RedisServer()
     new.password = server.password
     async with new, far(server) as (store, proxy):
-        writer = store.beat_writer()
+        writer = store.heartbeat_writer()
         async with redis.asyncio.from_url(server.url) as old:
             await all_work(store)
             await anyio.to_thread.run_sync(writer.write, BEAT, 1)

@@ -147,7 +147,7 @@ class Mortal:
 
 def _gone(name: str) -> None:
     kind, _, method = name.partition(".")
-    if kind in ("store", "letters", "schedules", "flows"):
+    if kind in ("store", "dlq", "schedules", "flows"):
         raise StoreUnavailable(f"{name}: the process is dead")
     if kind == "bus" and method != "close":
         raise BusUnavailable(f"{name}: the process is dead")
@@ -212,5 +212,5 @@ class _MortalStore(_Hooked):
         return _Hooked("flows", cast("Store", self._target).flows, self._mortal)
 
     @property
-    def letters(self) -> Any:
-        return _Hooked("letters", cast("Store", self._target).letters, self._mortal)
+    def dlq(self) -> Any:
+        return _Hooked("dlq", cast("Store", self._target).dlq, self._mortal)

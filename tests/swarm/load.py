@@ -142,7 +142,7 @@ class Check:
         while open_entries := [e for e in entries if e.id not in self.ends and e.id not in self.dead]:
             try:
                 await self._read_ends(open_entries, len(entries) if look_at_all else IN_A_ROW)
-                async for letters in self._store.letters.scan():
+                async for letters in self._store.dlq.scan():
                     self.dead.update(letter.task_id for letter in letters if letter.task_id is not None)
             except* StoreError:
                 pass  # away: what is there is read when it is back

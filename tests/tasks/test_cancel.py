@@ -13,7 +13,7 @@ from fogactors.core import ActorStarted
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
 from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import local_store
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
 from fogactors.tasks.events import TaskFinished, TaskStarted
@@ -64,10 +64,10 @@ class alone:  # noqa: N801
 
     async def replay(self, **fields):
         """Replay the dead letter of the first generation."""
-        if await self.store_client.letters.get("a-1") is None:
-            letter = ParkedLetter(id="a-1", task_id="a-1", offset=0, reason="failed", first=NOW, last=NOW)
-            assert await self.store_client.letters.apply(None, [letter], 0) == 0
-        await self.store_client.letters.mark(DeadLetterUpdate(id="a-1", state="replayed", at=NOW, **fields))
+        if await self.store_client.dlq.get("a-1") is None:
+            letter = DeadLetterEntry(id="a-1", task_id="a-1", offset=0, reason="failed", first=NOW, last=NOW)
+            assert await self.store_client.dlq.apply(None, [letter], 0) == 0
+        await self.store_client.dlq.mark(DeadLetterUpdate(id="a-1", state="replayed", at=NOW, **fields))
 
 
 # -- cancel

@@ -18,7 +18,7 @@ from tests.tasks.crash_scenes import SCENES, Play
 
 pytestmark = pytest.mark.system
 
-SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "store.cancelled", "letters.position"}
+SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "store.cancelled", "dlq.position"}
 """The same in every scene, so that to die there in one of them is enough."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")
 """What is played with others. That one's refusals would meet their letters too."""

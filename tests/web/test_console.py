@@ -29,7 +29,7 @@ from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
 from tests.integration.fog import Fog, Services, open_store
 from tests.integration.page import free_port
 from tests.integration.tls import make_authority, make_certificate
-from tests.store.beats import write_beat
+from tests.store.heartbeats import write_beat
 from tests.support.errors import Mentions
 from tests.web import shop
 from tests.web.support import TOKEN, Visitor, install_shop, shopping, start_console, text_of

@@ -22,7 +22,7 @@ from fogactors.errors import ActorError, BusError, StoreError
 from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import within
-from fogactors.store.dlq import ParkedLetter
+from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, publish_update, stream_offset
 from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM
@@ -126,7 +126,7 @@ class DLQIndexer(Actor[Step]):
 
     async def _check_position(self) -> None:
         """Compare our position with the index's. Raises `StoreError`, `BusError`."""
-        position = await self._call_store(self._store.letters.position())
+        position = await self._call_store(self._store.dlq.position())
         if self._consumer is None:
             await self._open(position)
         elif self._waiting:
@@ -162,7 +162,7 @@ class DLQIndexer(Actor[Step]):
         """Return whether the index has taken the records. Otherwise it is at another position."""
         records = [record for record in map(self._read, fresh) if record is not None]
         upto = stream_offset(fresh[-1])
-        position = await self._call_store(self._store.letters.apply(self._position, records, upto))
+        position = await self._call_store(self._store.dlq.apply(self._position, records, upto))
         if position == upto:
             if self._rewound and self._position is not None and stream_offset(fresh[0]) <= self._position:
                 self._emit_reset(None)
@@ -177,7 +177,7 @@ class DLQIndexer(Actor[Step]):
     def _is_behind(self, position: int | None) -> bool:
         return self._position is not None and (position is None or position < self._position)
 
-    def _read(self, delivery: Delivery) -> ParkedLetter | DeadLetterUpdate | None:
+    def _read(self, delivery: Delivery) -> DeadLetterEntry | DeadLetterUpdate | None:
         """Return a record for the index. One that cannot be read is skipped, or it would block all behind it."""
         offset = stream_offset(delivery)
         try:
@@ -238,7 +238,7 @@ class DLQIndexer(Actor[Step]):
 
         Raises `StoreError`. Letters that it does not reach in time are left to the next sweep.
         """
-        now, letters = self._now(), self._store.letters
+        now, letters = self._now(), self._store.dlq
         await self._call_store(letters.sweep(now - timedelta(seconds=self._dlq.retention_s)))
         if not any(policy.retention_s for policy in self._dlq.policies.values()):
             return

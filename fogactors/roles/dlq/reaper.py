@@ -194,7 +194,7 @@ class DLQReaper(ConsumerActor):
             if replay is None:
                 return
             # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
-            known = await self._breaker.try_call(self._store.letters.get, dead_letter.id)
+            known = await self._breaker.try_call(self._store.dlq.get, dead_letter.id)
             if known is not None and known.generation > dead_letter.generation:
                 return
             at, by = self._now(), self._worker
@@ -215,7 +215,7 @@ class DLQReaper(ConsumerActor):
                 id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
             )
         # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
-        await self._breaker.try_call(self._store.letters.mark, held.update)
+        await self._breaker.try_call(self._store.dlq.mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
     def _replay_of(self, dead_letter: DeadLetter) -> Replay | None:

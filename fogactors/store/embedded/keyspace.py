@@ -32,19 +32,19 @@ class Keyspace:
     Attributes:
         unavailable: Makes every request raise `StoreUnavailable`. The data is kept.
         full: Makes writes that need memory raise `StoreUnavailable`, as when Redis reaches `maxmemory`.
-        drop_notices: Silently discards notifications, as when a subscriber is reconnecting.
+        drop_notifications: Silently discards notifications, as when a subscriber is reconnecting.
     """
 
     # Slots make an assignment to a misspelled switch an error.
     __slots__ = (
         "__weakref__", "_clock", "_epoch", "_has_written", "_lock", "_lua", "_outbox", "_subscribers", "_unsaved",
-        "_wall_clock", "database", "drop_notices", "full", "unavailable",
+        "_wall_clock", "database", "drop_notifications", "full", "unavailable",
     )  # fmt: skip
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.unavailable = False
         self.full = False
-        self.drop_notices = False
+        self.drop_notifications = False
         self.database = Database()
         self._clock = clock
         self._epoch = time.time() - clock()
@@ -178,6 +178,6 @@ class Keyspace:
 
     def publish(self, channel: str, payload: str) -> None:
         """Deliver a notification immediately."""
-        if not self.drop_notices:
+        if not self.drop_notifications:
             for subscriber in self._subscribers.get(channel, ()):
                 subscriber(channel, payload)

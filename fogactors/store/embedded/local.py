@@ -14,7 +14,7 @@ from fogactors.store.clock import Clock
 from fogactors.store.embedded.inbox import Inbox
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import to_bytes
-from fogactors.store.transport import Argument, BlockingTransport, Notices, Transport
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 
 
 class LocalTransport(Transport):
@@ -49,7 +49,7 @@ class LocalTransport(Transport):
         return response[0]
 
     @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
+    async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
         await self.command("listen", "PING", durable=False)
         inbox = Inbox(channel)
         self._inboxes.add(inbox)

@@ -26,7 +26,7 @@ from fogactors.store.embedded.protocol import (
     pop_frame,
     to_bytes,
 )
-from fogactors.store.transport import Argument, BlockingTransport, Notices, Transport
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
 
 REPLY_TIMEOUT_S: Final = 5.0
 
@@ -49,7 +49,7 @@ class RemoteTransport(Transport):
         return _values(what, await connection.request([to_bytes(command)], durable=durable))[0]
 
     @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notices]:
+    async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
         connection, inbox = await self._connect("listen"), Inbox(channel)
         connection.inboxes.add(inbox)
         try:

@@ -21,7 +21,7 @@ from fogactors.messages import TaskResult
 from fogactors.store.client import Store
 from fogactors.store.connect import local_store
 from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.flows import END, START, FlowHead, Node
+from fogactors.store.flows import END, START, FlowHead, FlowNode
 from fogactors.store.history import OVERHEAD_BYTES
 from fogactors.store.results import CANCELLED, result_key
 from fogactors.store.schedules import Schedule
@@ -40,7 +40,7 @@ class _FlowChange(Struct):
 
     type: str
     head: FlowHead | None = None
-    nodes: tuple[Node, ...] = ()
+    nodes: tuple[FlowNode, ...] = ()
     lease_s: float = 0.0
     result: Raw = Raw()
     numbers: tuple[int, ...] = ()

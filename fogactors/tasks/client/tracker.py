@@ -203,15 +203,15 @@ class Tracker:
 
         The generation comes from the dead letter, because the earlier result may have expired while a replay waits.
         """
-        dead_letter = await self._store.letters.get(task_id)
-        generation = dead_letter.living if dead_letter is not None else 0
+        dead_letter = await self._store.dlq.get(task_id)
+        generation = dead_letter.latest_generation if dead_letter is not None else 0
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
         return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
 
     async def _is_replayed(self, record: TaskResult) -> bool:
         """Return whether the task was replayed since this result, so that it may be queued or running again."""
-        dead_letter = await self._store.letters.get(record.task_id)
-        return dead_letter is not None and dead_letter.living > record.generation
+        dead_letter = await self._store.dlq.get(record.task_id)
+        return dead_letter is not None and dead_letter.latest_generation > record.generation
 
     async def _ask(self, command: Command, task_id: str, wait_s: float) -> HeldTaskStatus | None:
         def enough(replies: list[ControlReply]) -> bool:

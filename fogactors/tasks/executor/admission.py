@@ -18,7 +18,7 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.messages import DeadLetter, Reason, TaskMessage
-from fogactors.store.clock import SKEW_TOLD_S, Clock, skew_text
+from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.store.flows import FLOW
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.events import TaskRejected
@@ -212,7 +212,7 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
     if task.deadline is None or now <= task.deadline or task.attempt > 1 or not clock.is_shared:
         return None
     text = f"its deadline was {task.deadline.isoformat()}, and it had not started by {now.isoformat()}"
-    if abs(clock.skew_s) >= SKEW_TOLD_S:
+    if abs(clock.skew_s) >= SKEW_WARNING_S:
         text = f"{text}, the store's time; {skew_text(clock.skew_s)}"
     return FailedPermanently("expired", error_info(TaskExpired(text)))
 

@@ -26,7 +26,7 @@ import anyio
 from fogactors.errors import StoreError, TaskArgumentError
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker, within
-from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, Wait
+from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, PermitWait
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import HeldTask, event_fields
@@ -58,7 +58,7 @@ STOP_AFTER: Final = 0.8
 """Parts of a lease. Without a renewal a task is stopped early enough to end before another one gets its permit."""
 
 
-def delay_for(permit: Permit, wait: Wait) -> float:
+def delay_for(permit: Permit, wait: PermitWait) -> float:
     """Return for how many seconds a waiting task should go to a delay queue; 0 if it should stay."""
     by_rate_s = wait.rate_s + wait.position * permit.interval_s
     # A stall of up to a lease may be a crashed holder, which says nothing about run times.

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias, TypeVar,
 
 from fogactors.calls import from_json
 from fogactors.errors import FlowDefinitionError
-from fogactors.store.flows import END, START, Node
+from fogactors.store.flows import END, START, FlowNode
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.flows.results import Outcome, paged_type
@@ -157,7 +157,7 @@ def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _
 class Planned(NamedTuple):
     """A node without its message. A step has a `call`, and perhaps a `parameter` for the result before it."""
 
-    node: Node
+    node: FlowNode
     call: TaskCall[Any] | PartialCall[Any] | None = None
     parameter: str | None = None
 
@@ -211,7 +211,7 @@ class Plan:
             raise FlowDefinitionError(
                 f"step {task.name} cannot have an idempotency key or be unique; use .options() to remove that"
             )
-        node = Node(number=next(self._steps), slot=slot, error_slot=error_slot, after=before.node, name=task.name)
+        node = FlowNode(number=next(self._steps), slot=slot, error_slot=error_slot, after=before.node, name=task.name)
         yield Planned(node, step, _parameter(step, before) if isinstance(step, PartialCall) else None)
         return _Output(node.number, {task.returns: task.name})
 
@@ -231,7 +231,7 @@ class Plan:
         if not members:
             raise FlowDefinitionError(_EMPTY)
         self._inside.pop()
-        yield Planned(Node(number=number, slot=slot, members=members, returns_errors=flow.returns_errors))
+        yield Planned(FlowNode(number=number, slot=slot, members=members, returns_errors=flow.returns_errors))
         if flow.returns_errors:
             types = {Outcome[kind]: name for kind, name in types.items()}
         return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()})

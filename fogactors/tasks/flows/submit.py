@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from fogactors.calls import error_info
 from fogactors.errors import MessageTooLarge, StoreError
 from fogactors.messages import TaskMessage
-from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, Node
+from fogactors.store.flows import FLOW, PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
@@ -75,11 +75,11 @@ class Submission(Generic[R]):
             await self.abort(error)
             raise
 
-    def batches(self, batch_size: int = PAGE) -> Iterator[list[Node]]:
+    def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
         """Yield the nodes of the flow, until it is complete or has ended."""
         for _ in Plan(self._flow, is_trial=True):
             pass
-        batch, size, until = list[Node](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
+        batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
         for node in map(self._with_task, self._plan):
             batch.append(node)
             size += len(node.task)
@@ -87,11 +87,11 @@ class Submission(Generic[R]):
                 yield batch
                 if self._is_finished:
                     return
-                batch, size, until = list[Node](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
+                batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
         if batch:
             yield batch
 
-    async def add(self, batch: list[Node]) -> None:
+    async def add(self, batch: list[FlowNode]) -> None:
         """Store a batch, and publish the steps that are ready. Raises `StoreError`."""
         advancer, head = self._advancer, self._head
         is_first, self._has_started = not self._has_started, True
@@ -112,7 +112,7 @@ class Submission(Generic[R]):
         """Return the handle of the submitted flow."""
         return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
 
-    def _with_task(self, planned: Planned) -> Node:
+    def _with_task(self, planned: Planned) -> FlowNode:
         node, call, parameter = planned
         if call is None:
             return node

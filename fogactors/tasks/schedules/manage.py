@@ -12,7 +12,7 @@ from msgspec import Raw, Struct
 
 from fogactors.errors import ScheduleError, StoreUnavailable, WireError
 from fogactors.store import Store
-from fogactors.store.schedules import Definition, Run, Schedule
+from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.rules import DECLARATION, define, run_id, wake_time
 from fogactors.tasks.schedules.timing import describe, next_due
 
@@ -48,7 +48,7 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
     is_declared: bool = False
     is_paused: bool = False
     next_run: datetime | None = None
-    last_run: Run | None = None
+    last_run: ScheduleRun | None = None
     waiting: int = 0
     missed: int = 0
     skipped: int = 0

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.messages import TaskState
-from fogactors.store.schedules import Definition, Run, Schedule
+from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60
@@ -104,7 +104,7 @@ def run_id(schedule_id: str, due: datetime) -> str:
     return f"{schedule_id}/{due:%Y%m%dT%H%M%S.%f}".removesuffix(".000000") + "Z"
 
 
-def unfinished(schedule: Schedule) -> Run | None:
+def unfinished(schedule: Schedule) -> ScheduleRun | None:
     """Return the last run, unless it has ended."""
     return schedule.last if schedule.last is not None and schedule.last.state == "unfinished" else None
 
@@ -120,7 +120,7 @@ def define(schedule: Schedule | None, schedule_id: str, definition: Definition, 
     return schedule
 
 
-def finish_run(schedule: Schedule, run: Run, state: TaskState | Literal["unknown"]) -> None:
+def finish_run(schedule: Schedule, run: ScheduleRun, state: TaskState | Literal["unknown"]) -> None:
     """Note the end of the last run."""
     schedule.last = replace(run, state=state)
     confirm(schedule, (run.due,))
@@ -160,7 +160,7 @@ def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> b
         schedule.outbox = starting
         schedule.waiting = tuple(due for due in schedule.waiting if due not in starting)
         schedule.requested = None
-        schedule.last = Run(task_id=run_id(schedule.id, starting[-1]), due=starting[-1], submitted=now)
+        schedule.last = ScheduleRun(task_id=run_id(schedule.id, starting[-1]), due=starting[-1], submitted=now)
     if skipped and schedule.last is not None:
         schedule.skipped += skipped
         events.append(RunsSkipped(schedule=schedule.id, dropped=skipped, task_id=schedule.last.task_id))

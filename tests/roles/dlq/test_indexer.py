@@ -55,7 +55,7 @@ async def park(system, *records, exchange=DLQ_STREAM):
 
 
 async def table(system):
-    return {entry.id: entry async for batch in local_store(system.store).letters.scan() for entry in batch}
+    return {entry.id: entry async for batch in local_store(system.store).dlq.scan() for entry in batch}
 
 
 async def indexed(system, offset):
@@ -121,7 +121,7 @@ async def test_indexing_resumes_at_the_position_of_the_index():
         await park(system, letter("a-1"), letter("a-2"))
         await indexed(system, 1)
         system.store.delete("fog:dlq:*")
-        await local_store(system.store).letters.apply(None, [], 0)
+        await local_store(system.store).dlq.apply(None, [], 0)
         await indexed(system, 1)
         assert list(await table(system)) == ["a-2"]
 
@@ -131,7 +131,7 @@ async def test_an_indexer_continues_behind_another_that_is_ahead():
         await park(system, letter("a-1"))
         await indexed(system, 0)
         # The other has read what comes next before we have.
-        await local_store(system.store).letters.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
+        await local_store(system.store).dlq.apply(0, [entry_of(letter("a-2"), 1), entry_of(letter("a-3"), 2)], 2)
         await park(system, letter("a-2"), letter("a-3"), letter("a-4"))
         await indexed(system, 3)
         assert [entry.offset for entry in (await table(system)).values()] == [0, 1, 2, 3]
@@ -143,7 +143,7 @@ async def test_a_redeclared_stream_is_read_from_its_start():
     async with reaper() as system:
         await park(system, letter("a-1"))
         await indexed(system, 0)
-        await local_store(system.store).letters.apply(0, [], 1000)
+        await local_store(system.store).dlq.apply(0, [], 1000)
         system.actors.ref(INDEXER).kill()
         await system.recorder.wait_for(ActorStarted, path=INDEXER, incarnation=2)
         await indexed(system, 0)
@@ -160,8 +160,8 @@ async def test_without_the_store_letters_are_stored_and_indexed_later(how):
 
     class Letters(Hanging):
         @property
-        def letters(self):
-            index = Hanging(self._store.letters, "apply", "position")
+        def dlq(self):
+            index = Hanging(self._store.dlq, "apply", "position")
             index.hangs = switch["hangs"]
             return index
 

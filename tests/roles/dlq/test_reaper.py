@@ -276,7 +276,7 @@ async def test_a_letter_that_cannot_be_replayed_is_only_stored(fields):
         assert (fates(system), on_the_ladder(system)) == ([], 0)
 
 
-INDEX = type(local_store(Keyspace()).letters)
+INDEX = type(local_store(Keyspace()).dlq)
 STEPS = [
     (dlq_reaper, "publish_dead_letter"),
     (INDEX, "get"),
@@ -314,7 +314,7 @@ async def test_a_crash_at_any_step_of_a_replay_neither_loses_nor_multiplies_it(m
         between = (step, when) in {("publish", "after"), ("mark", "before")}
         assert on_the_ladder(system) == (2 if between else 1)
         assert set(fates(system)) == {("a-1", 0, "replayed", "node/dlq-reaper")}
-        entry = await local_store(system.store).letters.get("a-1")
+        entry = await local_store(system.store).dlq.get("a-1")
         assert (entry.state, entry.by) == ("replayed", "node/dlq-reaper")
 
 
@@ -359,7 +359,7 @@ async def test_a_replay_does_not_need_the_store(how):
         def __init__(self, store):
             super().__init__(store, *(("result",) if how == "hangs" else ()))
 
-        letters = property(lambda self: Hanging(self._store.letters, *(("get", "mark") if how == "hangs" else ())))
+        dlq = property(lambda self: Hanging(self._store.dlq, *(("get", "mark") if how == "hangs" else ())))
 
     async with reaper_alone(
         skip_delays=False,

@@ -101,8 +101,8 @@ async def test_full_disk_fails_only_durable_writes(tmp_path):
 
 async def test_heartbeats_are_not_written_to_disk(tmp_path):
     async with opened(tmp_path) as (_, store):
-        await anyio.to_thread.run_sync(store.beat_writer().write, HEARTBEAT, 60)
-        assert await store.beats() == [HEARTBEAT]
+        await anyio.to_thread.run_sync(store.heartbeat_writer().write, HEARTBEAT, 60)
+        assert await store.heartbeats() == [HEARTBEAT]
     assert saved_rows(tmp_path) == 0
 
 

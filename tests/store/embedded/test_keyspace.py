@@ -10,7 +10,7 @@ import pytest
 
 from fogactors.errors import StoreUnavailable
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
-from fogactors.store import Claim, Keyspace, Lease, ParkedLetter, Store, done_channel, local_store
+from fogactors.store import Claim, DeadLetterEntry, Keyspace, Lease, Store, done_channel, local_store
 from fogactors.store.embedded.inbox import MAX_UNREAD
 from fogactors.store.limits import Permit
 from fogactors.testing.store import KitKeyspace
@@ -21,7 +21,7 @@ AT = datetime(2026, 3, 1, tzinfo=UTC)
 BEAT = Heartbeat(node="n1", role="executor", at=AT)
 RESULT = TaskResult(task_id="me-1", name="t", state="succeeded", finished=AT)
 CANCELLED = TaskResult(task_id="me-2", name="t", state="cancelled", finished=AT)
-LETTER = ParkedLetter(id="a", offset=0, reason="failed", first=AT, last=AT)
+LETTER = DeadLetterEntry(id="a", offset=0, reason="failed", first=AT, last=AT)
 FATE = DeadLetterUpdate(id="a", state="replayed", at=AT)
 LEASE = Lease("master", "n1", 1, 30.0)
 
@@ -33,8 +33,8 @@ STORING = {
     "cancel": lambda c: c.cancel(CANCELLED),
     "claim": lambda c: c.claim("k", "me-1", ttl_s=60),
     "confirm": lambda c: c.confirm("k", "me-1", ttl_s=60),
-    "apply": lambda c: c.letters.apply(None, [LETTER], 0),
-    "mark": lambda c: c.letters.mark(FATE),
+    "apply": lambda c: c.dlq.apply(None, [LETTER], 0),
+    "mark": lambda c: c.dlq.mark(FATE),
 }
 THE_REST = {
     "result": lambda c: c.result("me-1"),
@@ -44,13 +44,13 @@ THE_REST = {
     "holder": lambda c: c.holder("master"),
     "leave": lambda c: c.leave("g", "a"),
     "members": lambda c: c.members("g"),
-    "beats": lambda c: c.beats(),
+    "beats": lambda c: c.heartbeats(),
     "expire_members": lambda c: c.expire_members(LEASE, 0),
     "cancelled": lambda c: c.cancelled(),
-    "position": lambda c: c.letters.position(),
-    "get": lambda c: c.letters.get("a"),
-    "scan": lambda c: anext(c.letters.scan(), None),
-    "sweep": lambda c: c.letters.sweep(AT),
+    "position": lambda c: c.dlq.position(),
+    "get": lambda c: c.dlq.get("a"),
+    "scan": lambda c: anext(c.dlq.scan(), None),
+    "sweep": lambda c: c.dlq.sweep(AT),
 }
 
 
@@ -78,7 +78,7 @@ async def test_every_method_raises_while_the_store_is_unavailable(keyspace, stor
     with pytest.raises(StoreUnavailable, match="cannot be reached"):
         await call(store)
     with pytest.raises(StoreUnavailable):
-        store.beat_writer().write(BEAT, 90)
+        store.heartbeat_writer().write(BEAT, 90)
     keyspace.unavailable = False
     await call(store)
 
@@ -100,13 +100,13 @@ async def test_a_full_store_refuses_writes_that_need_memory(keyspace, store, nam
     with pytest.raises(StoreUnavailable, match="full"):
         await STORING[name](store)
     with pytest.raises(StoreUnavailable, match="full"):
-        store.beat_writer().write(BEAT, 90)
+        store.heartbeat_writer().write(BEAT, 90)
     assert await store.result("me-1") is None
     assert await store.members("g") == frozenset()
-    assert await store.beats() == []
+    assert await store.heartbeats() == []
     assert await store.holder("other") is None
     assert await store.cancelled() == {}
-    assert await store.letters.position() is None
+    assert await store.dlq.position() is None
 
 
 @pytest.mark.parametrize("name", THE_REST)
@@ -118,9 +118,9 @@ async def test_a_full_store_serves_all_other_methods(keyspace, store, name):
 
 async def test_dropped_notices_lose_the_notice_not_the_result(keyspace, store):
     async with store.listen(done_channel("me-1")) as notices:
-        keyspace.drop_notices = True
+        keyspace.drop_notifications = True
         assert await store.record(RESULT) == "recorded"
-        keyspace.drop_notices = False
+        keyspace.drop_notifications = False
         await store.notify(done_channel("me-1"), "next")
         with anyio.fail_after(5):
             assert await anext(notices) == "next"

@@ -36,7 +36,7 @@ async def test_wrong_password_is_rejected():
     async with serving() as (_, port), client(port, "wrong") as store:
         with pytest.raises(StoreRejected):
             await store.open()
-        with closing(store.beat_writer()) as writer, pytest.raises(StoreRejected):
+        with closing(store.heartbeat_writer()) as writer, pytest.raises(StoreRejected):
             await anyio.to_thread.run_sync(writer.read_clock)
 
 

@@ -211,7 +211,7 @@ async def test_a_notification_wakes_waiting_callers_at_once():
 
 async def test_a_result_is_found_without_its_notification():
     async with fog() as system:
-        system.store.drop_notices = True
+        system.store.drop_notifications = True
         assert await (await system.submit(tasks.nap, 0.05)).result(5) == 0.05
 
 

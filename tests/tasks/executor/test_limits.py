@@ -12,7 +12,7 @@ from fogactors import Service
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
 from fogactors.ops.queues import set_paused
 from fogactors.store import local_store
-from fogactors.store.limits import Permit, Wait
+from fogactors.store.limits import Permit, PermitWait
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -112,7 +112,7 @@ async def test_waiting_tasks_block_neither_other_tasks_nor_other_keys():
 @pytest.mark.parametrize(("at_once", "interval_s", "run_s"), [(1, 0, 600), (3, 0, 1), (0, 0.1, 0), (0, 60, 0)])
 async def test_a_backlog_rests_in_long_delays_and_returns_before_its_turn(at_once, interval_s, run_s):
     permit = Permit("", "", "", "", at_once, interval_s, 15.0)
-    spare = [limiter.delay_for(permit, Wait(position, 0, 0, run_s, 0, 0)) for position in range(10_000)]
+    spare = [limiter.delay_for(permit, PermitWait(position, 0, 0, run_s, 0, 0)) for position in range(10_000)]
     assert all(each <= position * (interval_s or run_s / at_once) for position, each in enumerate(spare))
     assert 1 <= sum(each < 1 for each in spare) <= 100
     assert sum(1 / step_for(each, RETRY_STEPS_S) for each in spare if each >= 1) < 250  # deliveries a second
@@ -155,7 +155,7 @@ async def test_a_cancelled_task_leaves_the_waiting_list():
 async def test_a_waiting_task_starts_without_a_notice():
     shop = Shop(at_once=1)
     async with shop.testing(limit_lease_s=3600, timings=fast(limit_poll_s=0.05)) as fog:
-        fog.store.drop_notices = True
+        fog.store.drop_notifications = True
         handles = await shop.submit(3)
         await wait_limited(handles[2])
         await shop.finish(handles)

@@ -99,7 +99,7 @@ def play(schedule: Schedule) -> World:
     return world
 
 
-IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "letters.position"}
+IDLE = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "flows.due", "dlq.position"}
 """Calls that a process also makes without work. A crash at the first of each is enough."""
 
 

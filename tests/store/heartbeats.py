@@ -5,7 +5,7 @@ from fogactors.store import Store
 
 
 def write_beat(store: Store, beat: Heartbeat, ttl_s: float) -> None:
-    writer = store.beat_writer()
+    writer = store.heartbeat_writer()
     try:
         writer.write(beat, ttl_s)
     finally:
@@ -13,8 +13,8 @@ def write_beat(store: Store, beat: Heartbeat, ttl_s: float) -> None:
 
 
 def write_broker_beat(store: Store, node: str, ttl_s: float) -> None:
-    writer = store.beat_writer()
+    writer = store.heartbeat_writer()
     try:
-        writer.broker_beat(node, ttl_s)
+        writer.broker_heartbeat(node, ttl_s)
     finally:
         writer.close()

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from fogactors.messages import DeadLetterUpdate
-from fogactors.store import LetterIndex, ParkedLetter
+from fogactors.store import DeadLetterEntry, DeadLetterIndex
 
 pytestmark = pytest.mark.asyncio
 
@@ -15,27 +15,27 @@ AT = datetime(2026, 3, 1, 12, 30, 15, 250_000, tzinfo=UTC)
 LATER = AT + timedelta(minutes=5)
 
 
-def letter(which: str = "a", offset: int = 0, **fields) -> ParkedLetter:
-    return ParkedLetter(**{"id": which, "offset": offset, "reason": "failed", "first": AT, "last": AT} | fields)
+def letter(which: str = "a", offset: int = 0, **fields) -> DeadLetterEntry:
+    return DeadLetterEntry(**{"id": which, "offset": offset, "reason": "failed", "first": AT, "last": AT} | fields)
 
 
 def fate(state: str, which: str = "a", generation: int = 0, at: datetime = LATER, by: str = "me") -> DeadLetterUpdate:
     return DeadLetterUpdate(id=which, generation=generation, state=state, at=at, by=by)
 
 
-def replayed(known: ParkedLetter) -> ParkedLetter:
+def replayed(known: DeadLetterEntry) -> DeadLetterEntry:
     return structs.replace(known, **REPLAYED)
 
 
 REPLAYED = {"state": "replayed", "since": LATER, "by": "me"}
 
 
-async def all_of(index: LetterIndex, batch: int = 1000) -> list[ParkedLetter]:
+async def all_of(index: DeadLetterIndex, batch: int = 1000) -> list[DeadLetterEntry]:
     with anyio.fail_after(30):
         return [each async for found in index.scan(batch) for each in found]
 
 
-async def build(index: LetterIndex, *records: ParkedLetter | DeadLetterUpdate) -> None:
+async def build(index: DeadLetterIndex, *records: DeadLetterEntry | DeadLetterUpdate) -> None:
     """Apply the records one by one."""
     after = await index.position()
     for upto, record in enumerate(records, start=0 if after is None else after + 1):
@@ -44,18 +44,18 @@ async def build(index: LetterIndex, *records: ParkedLetter | DeadLetterUpdate) -
 
 
 @pytest.fixture
-def index(store) -> LetterIndex:
-    return store.letters
+def index(store) -> DeadLetterIndex:
+    return store.dlq
 
 
 @pytest.fixture
-def second(other) -> LetterIndex:
+def second(other) -> DeadLetterIndex:
     """The index of another client."""
-    return other.letters
+    return other.dlq
 
 
 async def test_a_new_index_is_empty(index):
-    assert isinstance(index, LetterIndex)
+    assert isinstance(index, DeadLetterIndex)
     assert await index.position() is None
     assert await index.get("a") is None
     assert await all_of(index) == []
@@ -133,7 +133,7 @@ async def test_several_indexers_apply_each_record_once(index, second):
     """Each reads from the index's position, and again when another has moved it."""
     applied: list[int] = []
 
-    async def keep_up(mine: LetterIndex) -> None:
+    async def keep_up(mine: DeadLetterIndex) -> None:
         with anyio.fail_after(15):
             while (at := await mine.position()) != 99:
                 start = 0 if at is None else at + 1

@@ -9,7 +9,7 @@ import pytest
 import pytest_asyncio
 
 from fogactors.messages import DeadLetterUpdate, TaskResult
-from fogactors.store import Claim, ParkedLetter, Store, done_channel
+from fogactors.store import Claim, DeadLetterEntry, Store, done_channel
 from fogactors.store.dlq import KEYS
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
@@ -17,7 +17,7 @@ from tests.store.far import client, far, lose_the_answer
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
-LETTERS = [ParkedLetter(id=each, offset=n, reason="failed", first=AT, last=AT) for n, each in enumerate("abc")]
+LETTERS = [DeadLetterEntry(id=each, offset=n, reason="failed", first=AT, last=AT) for n, each in enumerate("abc")]
 FATE = DeadLetterUpdate(id="b", state="purged", at=AT)
 CANCELLED = TaskResult(task_id="me-1", name="t", state="cancelled", finished=AT)
 
@@ -30,7 +30,7 @@ async def store(server: RedisServer) -> AsyncIterator[Store]:
 
 
 async def ids(store: Store) -> list[str]:
-    return [letter.id async for found in store.letters.scan(2) for letter in found]
+    return [letter.id async for found in store.dlq.scan(2) for letter in found]
 
 
 @pytest.mark.usefixtures("store")
@@ -43,15 +43,15 @@ async def test_repeated_scripts_return_the_same_answers(server: RedisServer):
         assert await lose_the_answer(proxy, store.claim("k", "me-1", ttl_s=60)) == Claim("me-1", confirmed=False)
         await lose_the_answer(proxy, store.confirm("k", "me-1", ttl_s=60))
         assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)
-        assert await lose_the_answer(proxy, store.letters.apply(None, LETTERS, 2)) == 2
-        await lose_the_answer(proxy, store.letters.mark(FATE))
+        assert await lose_the_answer(proxy, store.dlq.apply(None, LETTERS, 2)) == 2
+        await lose_the_answer(proxy, store.dlq.mark(FATE))
         assert await ids(store) == ["a", "c"]
 
 
 async def test_flushed_scripts_are_loaded_again(store: Store):
-    assert await store.letters.apply(None, LETTERS[:1], 0) == 0
+    assert await store.dlq.apply(None, LETTERS[:1], 0) == 0
     await store.transport._client.script_flush()
-    assert await store.letters.apply(0, LETTERS[1:], 2) == 2
+    assert await store.dlq.apply(0, LETTERS[1:], 2) == 2
     await store.transport._client.script_flush()
     assert len(await ids(store)) == 3
     await store.transport._client.script_flush()
@@ -60,12 +60,12 @@ async def test_flushed_scripts_are_loaded_again(store: Store):
 
 @pytest.mark.parametrize("key", KEYS)
 async def test_an_index_with_a_key_of_a_foreign_type_is_deleted_and_built_again(store: Store, key: str):
-    await store.letters.apply(None, LETTERS, 2)
+    await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.delete(key)
     await store.transport._client.lpush(key, "not ours")
-    assert await store.letters.apply(2, [], 3) is None
-    assert (await ids(store), await store.letters.get("a")) == ([], None)
-    assert await store.letters.apply(None, LETTERS, 2) == 2
+    assert await store.dlq.apply(2, [], 3) is None
+    assert (await ids(store), await store.dlq.get("a")) == ([], None)
+    assert await store.dlq.apply(None, LETTERS, 2) == 2
     assert await ids(store) == ["a", "b", "c"]
 
 
@@ -74,37 +74,37 @@ async def test_every_method_detects_a_key_of_a_foreign_type(store: Store, read: 
     for key in KEYS:
         await store.transport._client.lpush(key, "not ours")
     calls = {
-        "position": store.letters.position,
-        "get": lambda: store.letters.get("a"),
+        "position": store.dlq.position,
+        "get": lambda: store.dlq.get("a"),
         "ids": lambda: ids(store),
-        "sweep": lambda: store.letters.sweep(AT),
-        "mark": lambda: store.letters.mark(FATE),
+        "sweep": lambda: store.dlq.sweep(AT),
+        "mark": lambda: store.dlq.mark(FATE),
     }
     assert not await calls[read]()
-    assert await store.letters.apply(None, LETTERS, 2) == 2
+    assert await store.dlq.apply(None, LETTERS, 2) == 2
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xff\x00", b"7", b"null", b"{}", b'{"id":"b"', b'[{"id":"b"}]'])
 async def test_unreadable_letters_are_skipped_and_replaced(store: Store, junk: bytes):
-    await store.letters.apply(None, LETTERS, 2)
+    await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.hset(KEYS[0], "b", junk)
     await store.transport._client.hset(KEYS[2], "a", junk)
     await store.transport._client.zadd(KEYS[1], {b"\xff nobody": 1.5})
     assert await ids(store) == ["a", "c"]
-    assert await store.letters.get("b") is None
-    assert await store.letters.get("a") == LETTERS[0]
-    assert await store.letters.apply(2, [LETTERS[1], DeadLetterUpdate(id="a", state="replayed", at=AT)], 4) == 4
-    assert await store.letters.get("b") == LETTERS[1]
-    assert (await store.letters.get("a")).state == "replayed"
+    assert await store.dlq.get("b") is None
+    assert await store.dlq.get("a") == LETTERS[0]
+    assert await store.dlq.apply(2, [LETTERS[1], DeadLetterUpdate(id="a", state="replayed", at=AT)], 4) == 4
+    assert await store.dlq.get("b") == LETTERS[1]
+    assert (await store.dlq.get("a")).state == "replayed"
 
 
 @pytest.mark.parametrize("junk", ["", "x", "-1", "nan", "1e3"])
 async def test_an_invalid_position_counts_as_none(store: Store, junk: str):
-    await store.letters.apply(None, LETTERS, 2)
+    await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.set(KEYS[4], junk)
-    assert await store.letters.position() is None
-    assert await store.letters.apply(2, [], 3) is None
-    assert await store.letters.apply(None, [*LETTERS, FATE], 3) == 3
+    assert await store.dlq.position() is None
+    assert await store.dlq.apply(2, [], 3) is None
+    assert await store.dlq.apply(None, [*LETTERS, FATE], 3) == 3
     assert await ids(store) == ["a", "c"]
 
 
@@ -131,11 +131,11 @@ async def test_expired_cancellations_are_deleted(store: Store):
 
 
 async def test_letters_can_be_purged_while_the_store_is_full(store: Store):
-    await store.letters.apply(None, LETTERS, 2)
+    await store.dlq.apply(None, LETTERS, 2)
     await store.transport._client.config_set("maxmemory", "1kb")
     try:
-        await store.letters.mark(FATE)
+        await store.dlq.mark(FATE)
     finally:
         await store.transport._client.config_set("maxmemory", "0")
     assert await ids(store) == ["a", "c"]
-    assert await store.letters.sweep(datetime.now(UTC)) == 2
+    assert await store.dlq.sweep(datetime.now(UTC)) == 2
