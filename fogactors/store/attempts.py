@@ -44,8 +44,8 @@ class AttemptStart:
 
 _BEGIN: Final = LuaScript("""
 -- KEYS: attempt, result, starts. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a later attempt
--- or another copy has begun, otherwise the number of this copy's starts. If the task has a result, the attempt expires
--- with it, as in RECORD. The set of starts has one more member, `of <copy>`, because an older client may change the
+-- or another copy has started, otherwise the number of this copy's starts. If the task has a result, the attempt
+-- expires with it. The set of starts has one more member, `of <copy>`, because an older client may change the
 -- attempt without the starts.
 local known = redis.call('TYPE', KEYS[1]).ok == 'string' and redis.call('GET', KEYS[1]) or ''
 local attempt, hops, mark = string.match(known, '^(%d+) (%d+) (.*)$')

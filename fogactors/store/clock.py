@@ -14,9 +14,9 @@ from functools import cache, partial
 from typing import Final
 
 SKEW_WARNING_S: Final = 5.0
-"""Seconds of difference from which on people are told. A skew does no harm: nothing uses the machine's own clock."""
+"""The clock skew in seconds at which a warning is shown. Skew is harmless, because deadlines use the store's clock."""
 SLOW_REPLY_S: Final = 1.0
-"""Seconds from which on a measurement does not replace an earlier one: its error may be half of its duration."""
+"""A measurement slower than this does not replace an earlier one, because its error can be half of its duration."""
 
 _steady: Callable[[], float] = time.monotonic
 if sys.platform == "linux":  # where `monotonic` stops while the machine sleeps
@@ -64,7 +64,7 @@ class Clock:
         """Adjust the offset. May be called from any thread.
 
         Args:
-            store_s: the store's answer, a Unix time in seconds.
+            store_s: the store's reply, a Unix time in seconds.
             asked: the time of `steady` before the request.
         """
         now = _steady()

@@ -1,4 +1,4 @@
-"""Clients of the store, and a stand-in for task queues without one."""
+"""Clients of the store, and a substitute for task queues without one."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def close_store(store: Store) -> None:
 
 
 class Storeless(Store):
-    """The store of a task queue that has none: it records nothing, and refuses cancellations and idempotency keys."""
+    """The store of a task queue that has none: it records nothing, and rejects cancellations and idempotency keys."""
 
     def __init__(self, name: str) -> None:
         super().__init__(LocalTransport(Keyspace(), Clock()))

@@ -1,4 +1,4 @@
-"""The index of the dead letters: what the stream `dlq.parked` holds, without the bodies.
+"""The index of the dead letters: the records of the stream `dlq.parked`, without their bodies.
 
 Reading the index costs the broker nothing. It is built from the stream alone: reading the stream from the index's
 position and applying the records brings it up to date, and a lost index is built again from the stream's beginning.
@@ -7,10 +7,10 @@ Only `mark` writes a record before it is read from the stream.
 Each script takes all of `KEYS`, in this order:
 
 1. letters: a hash from id to the JSON of a `DeadLetterEntry`, as read from the stream;
-2. order: a sorted set of ids by stream offset. If the offset in a letter's JSON differs, this one counts;
+2. order: a sorted set of ids by stream offset. If the offset in an entry's JSON differs, this one counts;
 3. fates: a hash from id to the JSON of a `DeadLetterUpdate`. Separate, so that a change of state does not encode the
-   letter again. A fate may exist without its letter: that of a purged letter keeps later copies out;
-4. ages: a sorted set of the ids of letters and fates by the time (µs) after which they may be swept;
+   entry again. An update may exist without its entry: that of a purged entry keeps later copies out;
+4. ages: a sorted set of the ids of entries and updates by the time (µs) after which they may be swept;
 5. position: the stream offset up to which all records are applied.
 
 Each script works on a bounded batch, so none blocks the store for long.
@@ -31,9 +31,9 @@ from fogactors.store.transport import LuaScript, Operations, transient
 from fogactors.wire.codec import decode, encode
 
 BATCH = 1000
-"""Letters per request: 50,000 need few requests, and none blocks the store for long."""
+"""Entries per request: 50,000 need few requests, and none blocks the store for long."""
 LARGEST_PAGE: Final = 2000
-"""Letters per answer, whatever the caller asks for. Lua cannot return more than some 8,000 values."""
+"""Entries per reply, whatever the caller asks for. Lua cannot return more than some 8,000 values."""
 SWEEP_BATCH: Final = 500
 
 _PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream after a restart.
@@ -47,7 +47,7 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
         offset: the position of its `DeadLetter` in the stream.
         error: one line.
         size: bytes of its body.
-        since: when it entered its `state`; absent if nobody has changed it.
+        since: when it entered its `state`; absent if its state has not changed.
         by: the user who changed its state.
         replayed_as: the generation under which it was replayed.
     """
@@ -91,7 +91,7 @@ for i, kind in ipairs({'hash', 'zset', 'hash', 'zset', 'string'}) do
     break
   end
 end
-local LETTERS, ORDER, FATES, AGES, POSITION = unpack(KEYS)
+local ENTRIES, ORDER, UPDATES, AGES, POSITION = unpack(KEYS)
 
 local function position() -- nil if it is no number
   return tonumber(string.match(redis.call('GET', POSITION) or '', '^%d+$'))
@@ -108,19 +108,19 @@ local function known(hash, id) -- nil if it cannot be read; then the next record
 end
 
 local function mark(id, generation, state, body, age)
-  local letter, before = known(LETTERS, id), known(FATES, id)
-  if letter and letter.generation ~= generation then return end
+  local entry, before = known(ENTRIES, id), known(UPDATES, id)
+  if entry and entry.generation ~= generation then return end
   if before and before.generation > generation then return end
-  -- The stream still holds fates that were written before the purge.
+  -- The stream still holds updates that were written before the purge.
   if before and before.generation == generation and before.state == 'purged' then return end
   if state == 'purged' then
     -- Free memory first: then a full store also accepts the writes that follow in this script.
-    redis.call('HDEL', LETTERS, id)
+    redis.call('HDEL', ENTRIES, id)
     redis.call('ZREM', ORDER, id)
-    letter = nil
+    entry = nil
   end
-  redis.call('HSET', FATES, id, body)
-  if not letter then redis.call('ZADD', AGES, age, id) end
+  redis.call('HSET', UPDATES, id, body)
+  if not entry then redis.call('ZADD', AGES, age, id) end
 end
 """
 
@@ -132,19 +132,19 @@ def _script(body: str) -> LuaScript:
 _POSITION: Final = _script("return position()")
 
 _APPLY: Final = _script("""
--- ARGV: after ('' for none), upto, then six per record: id, generation, revision ('' for a fate), offset or the fate's
--- state, body, age. Returns the position.
+-- ARGV: after ('' for none), upto, then six per record: id, generation, revision ('' for an update), offset or the
+-- update's state, body, age. Returns the position.
 local function add(id, generation, revision, offset, body, age)
-  local letter, fate = known(LETTERS, id), known(FATES, id)
-  if fate and fate.state == 'purged' and fate.generation >= generation then return end
-  if letter then
-    if letter.generation > generation then return end
-    if letter.generation == generation and letter.revision >= revision then
-      if letter.revision == revision then redis.call('ZADD', ORDER, offset, id) end
+  local entry, update = known(ENTRIES, id), known(UPDATES, id)
+  if update and update.state == 'purged' and update.generation >= generation then return end
+  if entry then
+    if entry.generation > generation then return end
+    if entry.generation == generation and entry.revision >= revision then
+      if entry.revision == revision then redis.call('ZADD', ORDER, offset, id) end
       return
     end
   end
-  redis.call('HSET', LETTERS, id, body)
+  redis.call('HSET', ENTRIES, id, body)
   redis.call('ZADD', ORDER, offset, id)
   redis.call('ZADD', AGES, age, id)
 end
@@ -167,37 +167,37 @@ _MARK: Final = _script("""
 mark(ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4], ARGV[5])
 """)
 
-_LETTER: Final = _script("""
--- ARGV: id. Returns the letter, its offset and its fate, each nil if missing.
+_GET: Final = _script("""
+-- ARGV: id. Returns the entry, its offset and its update, each nil if missing.
 local id = ARGV[1]
-return {redis.call('HGET', LETTERS, id), redis.call('ZSCORE', ORDER, id), redis.call('HGET', FATES, id)}
+return {redis.call('HGET', ENTRIES, id), redis.call('ZSCORE', ORDER, id), redis.call('HGET', UPDATES, id)}
 """)
 
 _PAGE: Final = _script("""
--- ARGV: first offset, how many letters of that offset to skip, how many to return. Returns ids and offsets in turns,
--- the letters, and the fates.
-local entries = redis.call('ZRANGE', ORDER, ARGV[1], '+inf', 'BYSCORE', 'LIMIT', ARGV[2], ARGV[3], 'WITHSCORES')
-if #entries == 0 then return {entries, entries, entries} end
+-- ARGV: first offset, how many entries of that offset to skip, how many to return. Returns ids and offsets in pairs,
+-- the entries, and the updates.
+local ranked = redis.call('ZRANGE', ORDER, ARGV[1], '+inf', 'BYSCORE', 'LIMIT', ARGV[2], ARGV[3], 'WITHSCORES')
+if #ranked == 0 then return {ranked, ranked, ranked} end
 local ids = {}
-for i = 1, #entries, 2 do ids[#ids + 1] = entries[i] end
-return {entries, redis.call('HMGET', LETTERS, unpack(ids)), redis.call('HMGET', FATES, unpack(ids))}
+for i = 1, #ranked, 2 do ids[#ids + 1] = ranked[i] end
+return {ranked, redis.call('HMGET', ENTRIES, unpack(ids)), redis.call('HMGET', UPDATES, unpack(ids))}
 """)
 
 _DUE: Final = _script("""
--- ARGV: time in µs, how many at most. Returns older ids, and how many of them are letters.
+-- ARGV: time in µs, how many at most. Returns older ids, and how many of them are entries.
 local ids = redis.call('ZRANGE', AGES, '-inf', '(' .. ARGV[1], 'BYSCORE', 'LIMIT', 0, ARGV[2])
-local letters = 0
-for _, id in ipairs(ids) do letters = letters + redis.call('HEXISTS', LETTERS, id) end
-return {ids, letters}
+local entries = 0
+for _, id in ipairs(ids) do entries = entries + redis.call('HEXISTS', ENTRIES, id) end
+return {ids, entries}
 """)
 
 _FORGET: Final = _script("""
--- ARGV: time in µs, ids. Deletes those that are still older, because a letter may have been added again meanwhile.
+-- ARGV: time in µs, ids. Deletes those that are still older, because an entry may have been added again since.
 for i = 2, #ARGV do
   local age = redis.call('ZSCORE', AGES, ARGV[i])
   if age and tonumber(age) < tonumber(ARGV[1]) then
-    redis.call('HDEL', LETTERS, ARGV[i])
-    redis.call('HDEL', FATES, ARGV[i])
+    redis.call('HDEL', ENTRIES, ARGV[i])
+    redis.call('HDEL', UPDATES, ARGV[i])
     redis.call('ZREM', ORDER, ARGV[i])
     redis.call('ZREM', AGES, ARGV[i])
   end
@@ -218,16 +218,16 @@ class DeadLetterIndex(Operations):
     async def apply(
         self, after: int | None, records: Sequence[DeadLetterEntry | DeadLetterUpdate], upto: int
     ) -> int | None:
-        """Apply records of the stream, in its order. May be repeated when the answer was lost.
+        """Apply records of the stream, in its order. May be repeated when the reply was lost.
 
-        - Of two letters with one id, the newer generation wins, then the newer revision. An equal one only updates the
+        - Of two entries with one id, the newer generation wins, then the newer revision. An equal one only updates the
           offset. A newer generation is `parked`; a newer revision keeps the state.
-        - A fate applies only to the generation that it names.
-        - `purged` removes the letter. Later copies of it do not bring it back.
+        - An update applies only to the generation that it names.
+        - `purged` removes the entry. Later copies of it do not bring it back.
 
         Args:
             after: the position that the caller expects the index to have.
-            records: the records behind it.
+            records: the records after that position.
             upto: the offset of the last record that the caller read, whether or not the index needs it.
 
         Returns:
@@ -237,77 +237,77 @@ class DeadLetterIndex(Operations):
         args = [arg for record in records for arg in _script_args(record)]
         return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)
 
-    async def mark(self, fate: DeadLetterUpdate) -> None:
-        """Apply a fate before it is read from the stream, so that a second replay sees the first."""
-        id, generation, _, state, body, age = _script_args(fate)  # noqa: A001
+    async def mark(self, update: DeadLetterUpdate) -> None:
+        """Apply an update before it is read from the stream, so that a second replay sees the first."""
+        id, generation, _, state, body, age = _script_args(update)  # noqa: A001
         await self._run("mark a dead letter", _MARK, id, generation, state, body, age)
 
     async def get(self, id: str) -> DeadLetterEntry | None:  # noqa: A002
         """Return the entry of a dead letter, or `None` if there is none."""
-        return _letter(*await self._run("read a dead letter", _LETTER, id))
+        return _decode_entry(*await self._run("read a dead letter", _GET, id))
 
     async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[DeadLetterEntry]]:
-        """Yield all letters by offset, `batch` at a time. One that changes meanwhile has its old or its new state."""
-        # The cursor is an offset, which is read again: so letters purged meanwhile do not shift the others, and `seen`
-        # removes repeated ones. Several letters have one offset if the stream was deleted and began again.
+        """Yield all entries by offset, `batch` at a time. A concurrent update may or may not be included."""
+        # The cursor is an offset, which is read again: so entries purged since do not shift the others, and `seen`
+        # removes repeated ones. Several entries have one offset if the stream was deleted and recreated.
         offset, skip, seen = b"-inf", 0, set[bytes]()
         page = min(batch, LARGEST_PAGE)
         while True:
-            entries, letters, fates = await self._run("read dead letters", _PAGE, offset, skip, page)
-            ids, offsets = entries[::2], entries[1::2]
+            ranked, entries, updates = await self._run("read dead letters", _PAGE, offset, skip, page)
+            ids, offsets = ranked[::2], ranked[1::2]
             found = [
-                _letter(letter, at, fate)
-                for id, letter, at, fate in zip(ids, letters, offsets, fates, strict=True)  # noqa: A001
+                _decode_entry(entry, at, update)
+                for id, entry, at, update in zip(ids, entries, offsets, updates, strict=True)  # noqa: A001
                 if id not in seen
             ]
             seen.update(ids)
             if found:
                 offset, skip = offsets[-1], 0
-                yield [letter for letter in found if letter is not None]
+                yield [entry for entry in found if entry is not None]
             elif len(ids) < page:
                 return
             else:
                 skip += len(ids)
 
     async def sweep(self, before: datetime) -> int:
-        """Delete letters whose `last` is earlier, and the marks of purged ones. Return the number of letters.
+        """Delete entries whose `last` is earlier, and the marks of purged ones. Return the number of entries.
 
         The stream deletes its old records by itself.
         """
-        # Two steps, so that a lost answer does not lose the count.
+        # Two steps, so that a lost reply does not lose the count.
         swept = 0
         while True:
-            ids, letters = await self._run("sweep dead letters", _DUE, _us(before), SWEEP_BATCH)
+            ids, entries = await self._run("sweep dead letters", _DUE, _us(before), SWEEP_BATCH)
             if not ids:
                 return swept
-            swept += letters
+            swept += entries
             await self._run("sweep dead letters", _FORGET, _us(before), *ids)
 
 
 def _script_args(record: DeadLetterEntry | DeadLetterUpdate) -> tuple[Any, ...]:
-    """Return the six arguments of `_APPLY` for one record. A letter's state is stored in its fate."""
+    """Return the six arguments of `_APPLY` for one record. An entry's state is stored in its update."""
     if isinstance(record, DeadLetterUpdate):
         return record.id, record.generation, "", record.state, encode(record), _us(record.at)
-    letter = replace(record, state="parked", since=None, by="", replayed_as=None)
-    return letter.id, letter.generation, letter.revision, letter.offset, encode(letter), _us(letter.last)
+    entry = replace(record, state="parked", since=None, by="", replayed_as=None)
+    return entry.id, entry.generation, entry.revision, entry.offset, encode(entry), _us(entry.last)
 
 
-def _letter(body: bytes | None, offset: bytes | None, fate_body: bytes | None) -> DeadLetterEntry | None:
-    """Combine the three parts of a letter. Return `None` if it is missing or unreadable."""
+def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes | None) -> DeadLetterEntry | None:
+    """Combine the three parts of an entry. Return `None` if it is missing or unreadable."""
     if body is None or offset is None:
         return None
     try:
-        letter = decode(body, DeadLetterEntry)
-        letter.offset = int(float(offset))
+        entry = decode(body, DeadLetterEntry)
+        entry.offset = int(float(offset))
     except (WireError, ValueError, OverflowError):
         return None
     try:
-        fate = decode(fate_body, DeadLetterUpdate) if fate_body is not None else None
+        update = decode(update_body, DeadLetterUpdate) if update_body is not None else None
     except WireError:
-        return letter
-    if fate is not None and fate.generation == letter.generation:
-        letter.state, letter.since, letter.by, letter.replayed_as = fate.state, fate.at, fate.by, fate.replayed_as
-    return letter
+        return entry
+    if update is not None and update.generation == entry.generation:
+        entry.state, entry.since, entry.by, entry.replayed_as = update.state, update.at, update.by, update.replayed_as
+    return entry
 
 
 def _us(at: datetime) -> int:

@@ -1,21 +1,22 @@
 """The state of flows.
 
 A flow is stored as numbered nodes: its steps count up from 1, its gathers down from -1. A node may fill a *slot*, which
-is the place of one member in the results of a gather. The flow's own end is the slot `END`. A slot is filled only once.
+is the position of one member in the results of a gather. The flow's own end is the slot `END`. A slot is filled only
+once.
 
     chain(a, gather([b, c], into=d))      node    1: a   2: b   3: c   -1: gather   4: d
                                           after   START  1      1                   -1
                                           slot           -1:0   -1:1                END
 
-There is no method to end a step. `Store.record`, `record_new` and `cancel` recognize a step by its id, and do this in
-the same atomic operation that stores its result, so it does not matter who records it:
+There is no method to finish a step. `Store.record`, `record_new` and `cancel` recognize a step by its id, and do this
+in the same atomic operation that stores its result, so it does not matter who records it:
 
 - A step that succeeded fills its slot, and the steps after it become ready. Any other fills its `error_slot`.
 - A gather succeeds when the set of its open slots is empty. A counter would count a redelivered step twice.
 - A result under the flow's own id, such as a cancellation, fills `END`.
 
 Ready steps are a transactional outbox: `take`, publish, `confirm`. The flow keeps its own copy of each result, and
-nothing of it expires before `close`, so it may last longer than results are kept.
+none of its keys expire before `close`, so it may last longer than results are kept.
 
 | key | type | content |
 |---|---|---|
@@ -43,14 +44,14 @@ from fogactors.store.transport import LuaScript, Operations
 from fogactors.wire.codec import decode, encode
 
 FLOW: Final = ".flow"
-"""The end of a flow's id. The id of a step is `<flow id>.<number>`."""
+"""The suffix of a flow's ID. The id of a step is `<flow id>.<number>`."""
 START: Final = 0
 """The node of the flow itself. The steps after it are ready at once."""
 END: Final = "0:0"
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
-"""A request or an answer ends after `PAGE` entries, or with the entry that reaches this size."""
+"""A request or a reply ends after `PAGE` entries, or with the entry that reaches this size."""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -84,7 +85,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         name: the name of a step's task.
         task: the JSON of a step's `Task`.
         members: the number of a gather's slots.
-        returns_errors: whether a gather hands the failures of its members on.
+        returns_errors: whether a gather returns the failures of its members as values.
     """
 
     number: int
@@ -111,8 +112,8 @@ class Taken(Struct, frozen=True):
     Attributes:
         steps: to publish and `confirm`.
         has_more: whether another call would return more steps.
-        has_ended: whether the flow has ended, and is not closed yet.
-        in_flight: how many steps of a running flow are taken and have not ended.
+        has_ended: whether the flow has finished, and is not closed yet.
+        in_flight: how many steps of a running flow are taken and have not finished.
     """
 
     steps: tuple[ReadyStep, ...] = ()
@@ -127,7 +128,7 @@ class FlowState(Struct, frozen=True):
     Attributes:
         steps: how many were added.
         ended: how many of them have a result.
-        end: the node that ended the flow; `None` while it runs.
+        end: the node that finished the flow; `None` while it runs.
     """
 
     head: FlowHead
@@ -150,7 +151,7 @@ class StepStatus(Struct, frozen=True):
     Attributes:
         task_id: its id, for `Service.handle`.
         name: the name of its task.
-        state: `pending` before its turn, `submitted` while it is queued, running or delayed, and then how it ended.
+        state: `pending` before its turn, `submitted` while it is queued, running or delayed, and then its outcome.
     """
 
     task_id: str
@@ -201,7 +202,7 @@ end
 """
 
 ON_RECORDED: Final = f"""
--- Ends the step or the flow whose result was just stored under this key, if it is one.
+-- Finishes the step or the flow whose result was just stored under this key, if it is one.
 local function flow_on_recorded(key, result)
   if not string.find(key, '.flow', 1, true) then return end
   {_RULES}
@@ -221,7 +222,7 @@ local function flow_on_recorded(key, result)
   if state_of(result) == 'succeeded' then succeed(flow, node) else fill(flow, node.error_slot or END, number) end
 end
 """
-"""The beginning of each script that stores results."""
+"""The prefix of each script that stores results."""
 
 _PRELUDE: Final = f"""{_RULES}
 -- KEYS: the flow's hash. ARGV: its id, and then the script's own.
@@ -264,7 +265,7 @@ return 1
 """)
 
 _TAKE: Final = _script("""
--- ARGV: window, lease. Returns the fields of `Taken`. The steps of a lost answer are taken again after their lease.
+-- ARGV: window, lease. Returns the fields of `Taken`. The steps of a lost reply are taken again after their lease.
 if not redis.call('ZSCORE', DUE, id) then return {{}, 0, 0, 0} end
 local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
 if lease <= now then fill(flow, END, 0) end
@@ -349,7 +350,7 @@ class FlowStore(Operations):
         return await self.transport.run(what, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
 
     async def add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float) -> bool:
-        """Add the next nodes to a flow. Return false, and add nothing, if the flow has ended.
+        """Add the next nodes to a flow. Return false, and add nothing, if the flow has finished.
 
         Step 1 creates the flow, a gather follows its members, and the node with the slot `END` is the last. Until then,
         the next call must come within `lease_s` seconds. Otherwise the node `START` ends the flow, without a result.
@@ -365,8 +366,8 @@ class FlowStore(Operations):
 
         Args:
             flow_id: the flow.
-            window: how many steps may be taken and not have ended.
-            lease_s: seconds after which they can be taken again, unless they are confirmed or have ended.
+            window: how many steps may be taken and not have finished.
+            lease_s: seconds after which they can be taken again, unless they are confirmed or have finished.
         """
         lease_ms = round(lease_s * 1000)
         found, has_more, has_ended, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
@@ -378,7 +379,7 @@ class FlowStore(Operations):
         await self._run("confirm the steps of a flow", _CONFIRM, flow_id, *numbers)
 
     async def close(self, flow_id: str, ttl_s: float) -> None:
-        """Let a flow that has ended expire in `ttl_s` seconds. Call it when the flow's result is recorded."""
+        """Let a flow that has finished expire in `ttl_s` seconds. Call it when the flow's result is recorded."""
         await self._run("close a flow", _CLOSE, flow_id, round(ttl_s * 1000))
 
     async def due(self, limit: int) -> list[str]:
@@ -393,7 +394,7 @@ class FlowStore(Operations):
         return FlowState(decode(head, FlowHead), int(steps), int(ended or 0), None if end is None else int(end))
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
-        """Return the result of a step, or a page of a gather's from position `start`; `None` if it has not ended."""
+        """Return the result of a step, or a page of a gather's from position `start`; `None` if it has not finished."""
         if not (found := await self._run("read the results of a flow", _RESULTS, flow_id, node, start)):
             return None
         bodies, total, returns_errors = found

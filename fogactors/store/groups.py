@@ -32,7 +32,7 @@ local now = tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
 local token, since = string.match(redis.call('GET', KEYS[4]) or '', '^(%d+) (%d+)$')
 if token ~= ARGV[2] then
   since = now
-  redis.pcall('SET', KEYS[4], string.format('%s %.0f', ARGV[2], now)) -- a full store refuses it: the watch begins later
+  redis.pcall('SET', KEYS[4], string.format('%s %.0f', ARGV[2], now)) -- a full store rejects it: the watch starts later
 end
 local dead = {}
 if now - tonumber(since) < tonumber(ARGV[3]) then return dead end

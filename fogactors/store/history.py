@@ -1,6 +1,6 @@
 """The history of tasks in the store: a log of chunks, bounded by age and by size.
 
-The store does not look into a chunk; `fogactors.tasks.history` writes and reads them. The limits are in the store, too,
+The store does not parse chunks; `fogactors.tasks.history` writes and reads them. The limits are in the store, too,
 so that a writer with other settings, or with none, cannot shorten the history.
 
 | key in Redis | type | content |
@@ -25,7 +25,7 @@ MAX_MB: Final = 64
 CHUNK_BYTES: Final = 256 * 1024
 """The largest chunk. A page ends when it has this many bytes, so that it fits into one message."""
 OVERHEAD_BYTES: Final = 200
-"""Counted for each chunk beside its own size: small ones take more memory for their place in the log."""
+"""Added to the size of each chunk: this approximates the cost of its index entries."""
 
 
 class Page(Struct, frozen=True):
@@ -47,7 +47,7 @@ local sizes, state = 'fog:history:index:sizes', 'fog:history:index:state'
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 
--- Deletes at most 10,000 chunks, so that other clients do not wait. The next call goes on.
+-- Deletes at most 10,000 chunks, so that other clients do not wait. The next call continues.
 local function trim(keep_s, max_bytes)
   local bytes = tonumber(redis.call('HGET', state, 'bytes')) or 0
   for _ = 1, 10000 do
@@ -77,7 +77,7 @@ trim(set[1] or {KEEP_S}, set[2] or {MAX_MB << 20})
 
 _LIMIT: Final = LuaScript(
     f"""{_COMMON}
-trim(ARGV[1], ARGV[2]) -- first, because a full Redis refuses a script that begins with a write that needs memory
+trim(ARGV[1], ARGV[2]) -- first, because a full Redis rejects a script that begins with a write that needs memory
 redis.call('HSET', limits, 'keep_s', ARGV[1], 'max_bytes', ARGV[2])
 """,
     wall_clock=True,
@@ -99,7 +99,7 @@ class HistoryStore(Operations):
     """The log of task history chunks."""
 
     async def append(self, chunk: bytes) -> None:
-        """Append a chunk, and delete the oldest ones beyond the limits. After a lost answer it may be there twice."""
+        """Append a chunk, and delete the oldest ones beyond the limits. After a lost reply it may be stored twice."""
         await self.transport.run("write the history", _APPEND, [], [chunk])
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
@@ -107,6 +107,6 @@ class HistoryStore(Operations):
         await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes])
 
     async def read(self, after: int) -> Page:
-        """Return the next chunks behind a position; 0 is before the first."""
+        """Return the next chunks after a position; 0 is before the first."""
         first, found = await self.transport.run("read the history", _READ, [], [after])
         return Page(int(first) if first else None, [(int(position), chunk) for position, chunk in found])

@@ -24,12 +24,12 @@ from msgspec.structs import astuple
 from fogactors.store.transport import LuaScript, Operations, transient
 
 PASS_AFTER_S: Final = 2.0
-"""How long a free permit is kept for the first ticket. Longer than a hand back takes."""
+"""How long a free permit is kept for the first ticket. This is longer than a requeue takes."""
 PASS_AGAIN_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""The same, for `HURRY_S` after such a wait was in vain: many absent tasks must not cost `PASS_AFTER_S` each."""
+"""For this long after a ticket is skipped, `PASS_AGAIN_S` applies, so that many absent tasks do not stall the list."""
 STAGGER_S: Final = 0.1
-"""Times the logarithm of a position: the extra wait by which the nearest ticket passes before those behind it."""
+"""An extra wait, multiplied by the logarithm of a ticket's position, so that earlier tickets are served first."""
 CATCH_UP_S: Final = 0.25
 """A start that is late by less than this does not move the next one, so that round trips do not lower the rate."""
 KEEP_S: Final = 120.0
@@ -67,13 +67,13 @@ class Permit(Struct, frozen=True):
 
 
 class PermitWait(Struct, frozen=True):
-    """The answer to a task that may not start yet. Times are in seconds.
+    """The reply to a task that may not start yet. Times are in seconds.
 
     Attributes:
         position: the number of tickets before its own.
-        again_s: when the answer may change without a notification.
+        again_s: when the reply may change without a notification.
         rate_s: when the rate allows the next start.
-        run_s: the mean run time; 0 while no run has ended.
+        run_s: the mean run time; 0 while no run has finished.
         lag_s: the mean time that a free permit waits for its task.
         stalled_s: for how long no permit was taken or became free.
     """
@@ -116,9 +116,9 @@ if redis.call('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then mo
 local is_held = redis.call('ZSCORE', permits, holder)
 """
 
-# With this first line a full Redis refuses the whole script. The other two go on, because they begin by deleting.
+# With this first line a full Redis rejects the whole script. The other two still run, because they delete first.
 ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
--- Returns nil, or the fields of `PermitWait`; times as text, because Redis would cut numbers to integers.
+-- Returns nil, or the fields of `PermitWait`; times as text, because Redis would truncate numbers to integers.
 if not is_held then
   redis.call('ZADD', waiting, 0, ticket)
   local position, rate = redis.call('ZRANK', waiting, ticket), math.max(0, next_start - now)
@@ -186,7 +186,7 @@ class LimitStore(Operations):
         return bool(await self._run("renew a permit", _RENEW, permit, durable=False))
 
     async def release(self, permit: Permit, run_s: float) -> None:
-        """Give up a permit or a position on the list. Idempotent. `run_s`: seconds that the task ran, or 0."""
+        """Release a permit or a position on the list. Idempotent. `run_s`: seconds that the task ran, or 0."""
         await self._run("release a permit", _RELEASE, permit, run_s, durable=False)
 
     async def _run(self, what: str, script: LuaScript, permit: Permit, *more: float, durable: bool) -> Any:

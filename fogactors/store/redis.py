@@ -30,13 +30,13 @@ from fogactors.store.transport import Argument, BlockingTransport, LuaScript, No
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
-"""Seconds for one method in all: the wait for a connection, the login, the answer, and a retry."""
+"""The total timeout of a request in seconds: the wait for a connection, the login, the reply, and a retry."""
 
 RETRIES: Final = 1
-"""Retries of redis-py: a pooled connection may be dead without knowing it."""
+"""The number of retries by redis-py, because a pooled connection may have been closed by the server."""
 RETRY_AFTER: Final = (ConnectionError, ReadOnlyError, MasterDownError)
 """Errors after which redis-py opens a new connection and retries. After a failover the old master is a replica that
-refuses writes, and the host name leads to the new one. Timeouts are not retried: a store that is unavailable would only
+rejects writes, and the host name leads to the new one. Timeouts are not retried: a store that is unavailable would only
 look slow."""
 CONNECTIONS: Final = 16
 """Simultaneous requests. Redis handles one at a time, so more would only wait there; and redis-py raises at 100."""
@@ -44,7 +44,7 @@ CONNECTIONS: Final = 16
 POLL_S: Final = 1.0
 """Seconds after which a waiting listener checks whether it is closed."""
 SILENCE_S: Final = 3.0
-"""Seconds without even an answer to a ping, after which a listener has lost the store."""
+"""Seconds without even a reply to a ping, after which a listener has lost the store."""
 
 
 class RedisTransport(Transport):
@@ -59,20 +59,20 @@ class RedisTransport(Transport):
         super().__init__(clock_of(url))
         self._url = url
         self._name = name
-        # redis-py types the answers of its asynchronous client as both synchronous and asynchronous.
+        # redis-py types the replies of its asynchronous client as both synchronous and asynchronous.
         self._client: Any = redis.asyncio.Redis.from_url(url, **_options(name, AsyncRetry))  # pyright: ignore[reportUnknownMemberType]
         self._script: Callable[[str], Any] = cache(self._client.register_script)
         self._slots = anyio.Semaphore(CONNECTIONS)
         self._subscriptions: set[_Notifications] = set()
 
     async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
-        async with self._reach(what):
+        async with self._request(what):
             return await self._client.execute_command(*command)
 
     async def run(
         self, what: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
-        async with self._reach(what):
+        async with self._request(what):
             return await self._script(script.source)(keys=keys, args=args)
 
     @asynccontextmanager
@@ -81,7 +81,7 @@ class RedisTransport(Transport):
         notifications = _Notifications(pubsub)
         self._subscriptions.add(notifications)
         try:
-            async with self._reach("listen"):
+            async with self._request("listen"):
                 await pubsub.subscribe(channel)
                 await _wait_subscribed(pubsub)
             yield notifications
@@ -111,18 +111,18 @@ class RedisTransport(Transport):
     async def describe(self) -> dict[str, Any]:
         found: dict[str, Any] = {}
         with suppress(StoreRejected):
-            async with self._reach("describe Redis"):
+            async with self._request("describe Redis"):
                 found |= await self._client.info()
         with suppress(StoreRejected):
-            async with self._reach("read the settings of Redis"):
+            async with self._request("read the settings of Redis"):
                 found |= await self._client.config_get("appendfsync")
         return found
 
     @asynccontextmanager
-    async def _reach(self, what: str) -> AsyncGenerator[None]:
+    async def _request(self, what: str) -> AsyncGenerator[None]:
         """Wait for a free connection, apply the request timeout and translate errors."""
         self.check_open(what)
-        with _in_time(what), _translated(what):
+        with _request_timeout(what), _translated(what):
             async with self._slots:
                 yield
 
@@ -136,28 +136,28 @@ class _Notifications:
     def __init__(self, pubsub: PubSub) -> None:
         self.closed = False
         self._pubsub = pubsub
-        self._heard_at = anyio.current_time()
+        self._received_at = anyio.current_time()
 
     def __aiter__(self) -> _Notifications:
         return self
 
     async def __anext__(self) -> str:
-        self._heard_at = anyio.current_time()  # the time between two calls is no silence
+        self._received_at = anyio.current_time()  # The time between two calls does not count as silence.
         while not self.closed:
-            with _in_time("listen"), _translated("listen"):
+            with _request_timeout("listen"), _translated("listen"):
                 message = await _next(self._pubsub)
                 if message is None:
                     await self._ping()
             if message is not None:
-                self._heard_at = anyio.current_time()
+                self._received_at = anyio.current_time()
                 if message["type"] == "message":
                     return cast("bytes", message["data"]).decode()
         raise StopAsyncIteration
 
     async def _ping(self) -> None:
-        silent_s = anyio.current_time() - self._heard_at
+        silent_s = anyio.current_time() - self._received_at
         if silent_s > SILENCE_S:
-            raise StoreUnavailable(f"listen: nothing came from Redis for {silent_s:.1f} s")
+            raise StoreUnavailable(f"listen: no reply from Redis for {silent_s:.1f} s")
         await self._pubsub.ping()  # pyright: ignore[reportUnknownMemberType]
 
 
@@ -203,12 +203,12 @@ def _translated(what: str) -> Generator[None]:
 
 
 @contextmanager
-def _in_time(what: str) -> Generator[None]:
+def _request_timeout(what: str) -> Generator[None]:
     try:
         with anyio.fail_after(CALL_TIMEOUT_S):
             yield
     except TimeoutError:
-        raise StoreUnavailable(f"{what}: Redis did not answer within {CALL_TIMEOUT_S:g} s") from None
+        raise StoreUnavailable(f"{what}: Redis did not reply within {CALL_TIMEOUT_S:g} s") from None
 
 
 @contextmanager

@@ -65,23 +65,23 @@ _CANCEL: Final = LuaScript(f"""{ON_RECORDED}
 -- KEYS: result, cancelled, attempt. ARGV: body, generation, ttl in ms, channel, task id, how long to keep in ms.
 -- Returns the stored result; the attempt expires with it, as in RECORD. Expiry times of cancellations are by this
 -- server's clock: a client whose clock is wrong by days would delete those of the others.
-local standing = redis.call('GET', KEYS[1])
-local keep = standing == ARGV[1]
-if standing and not keep then
-  local readable, old = pcall(cjson.decode, standing)
+local stored = redis.call('GET', KEYS[1])
+local keep = stored == ARGV[1]
+if stored and not keep then
+  local readable, old = pcall(cjson.decode, stored)
   if readable and type(old) == 'table' then
     local generation = tonumber(old['generation']) or 0
-    if generation > tonumber(ARGV[2]) then return standing end
+    if generation > tonumber(ARGV[2]) then return stored end
     if generation == tonumber(ARGV[2]) then
-      if old['state'] ~= 'cancelled' then return standing end
+      if old['state'] ~= 'cancelled' then return stored end
       keep = true
     end
   end
 end
 if not keep then
-  standing = ARGV[1]
-  redis.call('SET', KEYS[1], standing, 'PX', ARGV[3])
-  flow_on_recorded(KEYS[1], standing)
+  stored = ARGV[1]
+  redis.call('SET', KEYS[1], stored, 'PX', ARGV[3])
+  flow_on_recorded(KEYS[1], stored)
   redis.call('PEXPIRE', KEYS[3], ARGV[3])
   redis.call('PUBLISH', ARGV[4], ARGV[5])
 end
@@ -92,7 +92,7 @@ redis.call('ZADD', KEYS[2], now + ARGV[6], ARGV[2] .. ':' .. ARGV[5])
 -- Delete expired ones: more than are added, but never so many that other clients have to wait.
 local gone = redis.call('ZRANGE', KEYS[2], '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
 if #gone > 0 then redis.call('ZREM', KEYS[2], unpack(gone)) end
-return standing
+return stored
 """)
 
 _CANCELLED: Final = LuaScript("""
@@ -158,13 +158,13 @@ class ResultOperations(Operations):
             kept.
         """
         task_id = result.task_id
-        standing = await self.transport.run(
+        stored = await self.transport.run(
             "cancel a task",
             _CANCEL,
             [result_key(task_id), CANCELLED, attempt_key(result.generation, task_id)],
             [encode(result), result.generation, ttl_ms(ttl_s), done_channel(task_id), task_id, ttl_ms(keep_s)],
         )
-        return decode(standing, TaskResult)
+        return decode(stored, TaskResult)
 
     async def cancelled(self) -> dict[str, int]:
         """Return the newest cancelled generation of each cancelled task, by task ID."""

@@ -1,7 +1,7 @@
 """The state of schedules.
 
-The store knows no rules. A client reads a schedule, computes its next state, and writes it back if nobody else has
-written meanwhile (compare-and-swap). `fogactors.tasks.schedules` has the rules.
+A client reads a schedule, computes its next state, and writes it back unless another client has changed it
+(compare-and-swap). `fogactors.tasks.schedules` has the rules.
 
 | key in Redis | type | content |
 |---|---|---|
@@ -65,7 +65,7 @@ class ScheduleRun(Struct, frozen=True, kw_only=True):
     Attributes:
         task_id: the id of its task.
         due: its due time.
-        submitted: when a worker last began to publish it, or found its queue paused.
+        submitted: when a worker last started to publish it, or found its queue paused.
         state: `unfinished` until its task has a result; `unknown` if there was none for too long.
     """
 
@@ -80,12 +80,12 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         id: `<service>/<name>`.
-        revision: a random text that changes with each write.
-        wake: when a worker must look at it next.
+        revision: a random string that changes with each write.
+        wake: when a worker must process it next.
         declared: when a worker last confirmed that its code or settings have this definition; `None` for a schedule
             that was added at run time.
         next_due: the first due time that no worker has claimed. It never expires, so no catch-up repeats a run.
-        requested: when somebody asked for an extra run that has not begun.
+        requested: when an extra run was requested, until it starts.
         waiting: claimed due times that wait for the end of the last run.
         outbox: claimed due times whose tasks the broker has not confirmed.
         replaced: the task to cancel before the outbox is published.
@@ -131,7 +131,7 @@ _PAGE: Final = LuaScript("return redis.call('ZRANGE', KEYS[1], '(' .. ARGV[1], '
 
 _SWAP: Final = LuaScript("""
 -- KEYS: state, wake, ids. ARGV: id, old revision, new revision (empty: delete), body, wake. Returns 0 after another
--- client's write. The new revision is accepted, too, because the script runs again when its answer was lost.
+-- client's write. The new revision is accepted, too, because the script runs again when its reply was lost.
 local known = redis.call('HGET', KEYS[1], 'revision') or ''
 if known ~= ARGV[2] and known ~= ARGV[3] then return 0 end
 if ARGV[3] == '' then
