@@ -110,7 +110,7 @@ class TaskApi(ABC):
             self._store_proxy.refusing = not available
             self._store_proxy.cut()
         else:
-            embedded_store(self._store_url).away = not available
+            embedded_store(self._store_url).unavailable = not available
 
     async def dead_letter(self, task_id: str) -> DeadLetter:
         """Wait for a task's dead letter. No reaper runs, so this consumes the dead-letter queue."""

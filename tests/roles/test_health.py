@@ -11,7 +11,7 @@ from fogactors.bus.link import RECONNECT
 from fogactors.config.settings import Settings
 from fogactors.config.tables import ProbeSettings
 from fogactors.core import ActorStarted, Events, RestartFailed, SupervisorPaused
-from fogactors.errors import AccessRefused
+from fogactors.errors import AccessRefused, StoreUnavailable
 from fogactors.observe.probe import probing
 from fogactors.ops.probe import ask
 from fogactors.roles.health import Health, StoreWatch, store_watch
@@ -48,14 +48,16 @@ async def test_readiness_follows_the_state_of_the_store():
 async def test_a_store_that_was_not_asked_yet_is_not_ready():
     class Silent:
         async def open(self, timeout):
-            await anyio.sleep_forever()
+            await checked.wait()
+            raise StoreUnavailable
 
-    health = Health()
+    health, checked = Health(), anyio.Event()
     async with any_fog(roles=()) as system:
         spec = store_watch(Silent(), health)
         await system.actors.start(spec)
         assert facts(health)["redis"] != "ok"
         assert isinstance(spec.children[0].factory(), StoreWatch)
+        checked.set()
 
 
 async def test_a_check_that_has_not_run_yet_does_not_count_as_passed():

@@ -179,7 +179,7 @@ def intake(bus, got):
         "medium",
         prefetch=3,
         deliver=lambda subscription, _: got.append(subscription),
-        tell=lambda message: got.append(getattr(message, "subscription", message)),
+        post=lambda message: got.append(getattr(message, "subscription", message)),
     )
 
 
