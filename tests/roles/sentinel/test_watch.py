@@ -140,7 +140,7 @@ async def test_a_recovered_store_soon_has_a_master_again(tmp_path):
             here.store.unavailable = True
             here.sentinel.notify_changed()  # or it would notice 20 s later
             await recorder.wait_for(StoreLost)
-            here.store.expire_now("leases")
+            assert here.store.execute("DEL", "rabbitmq:cluster:master") == 1
             here.store.unavailable = False
             await recorder.wait_for(StoreRecovered, timeout=8)
             assert await here.sentinel.store.holder("rabbitmq:cluster:master") == A
