@@ -41,7 +41,7 @@ from fogactors.core import ActorSystem, ChildSpec
 from fogactors.messages import PRIORITIES, TaskMessage
 from fogactors.runtime.boot import GC_AFTER
 from fogactors.store import Keyspace, Store, local_store
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -282,7 +282,7 @@ def report(figures: dict[tuple[str, str], list[Figure]]) -> dict[str, dict[str, 
 
 @asynccontextmanager
 async def rivals_at(amqp_url: str, redis_url: str) -> AsyncGenerator[Rivals]:
-    bus, redis, memory = AmqpBus(amqp_url, name="bench"), make_store(redis_url, "bench"), local_store(Keyspace())
+    bus, redis, memory = AmqpBus(amqp_url, name="bench"), create_store(redis_url, "bench"), local_store(Keyspace())
     await bus.open()
     await redis.open()
     plain = await aio_pika.connect(amqp_url)

@@ -54,7 +54,7 @@ class Certs:
     ends: str
 
 
-def make_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DAYS, renew: bool = False) -> Certs:
+def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DAYS, renew: bool = False) -> Certs:
     """Make the missing files in `folder`: the CA once, the servers' certificate also when it expires within 30 days,
     lacks one of the names (`NAMES` and `hosts`), or with `renew`. Only their owner can read the keys.
 

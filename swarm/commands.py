@@ -12,11 +12,11 @@ import typer
 
 from fogactors.cli.common import Json, print_json, print_line
 from fogactors.errors import ConfigError
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.text import printable
 from swarm import backup as copies
 from swarm import deploy as stacks
-from swarm.certs import SERVER_DAYS, make_certs
+from swarm.certs import SERVER_DAYS, create_certs
 from swarm.docker import Docker, DockerFailed, ServiceState, nodes, service_names, service_states, wait_converged
 from swarm.doctor import Finding, examine, needs_of, unencrypted_management_warning
 from swarm.env import (
@@ -123,7 +123,7 @@ def certs(
     """Make a private CA and the servers' certificate for FOG_TLS=on, and renew the certificate before it expires.
 
     Clients need ca.crt; keep ca.key off the servers, or off this machine until the next renewal."""
-    found = make_certs(certs, host or (), days=days, renew=renew)
+    found = create_certs(certs, host or (), days=days, renew=renew)
     if json:
         print_json(found)
         return
@@ -319,7 +319,7 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
     for each in states:
         state = "up" if each.is_converged else each.update if each.update not in ("", "completed") else "starting"
         table.add_row(each.name, f"{each.running}/{each.wanted}", state, ", ".join(each.hosts), each.image)
-    make_console().print(table)
+    create_console().print(table)
     for each in states:
         if each.problem:
             print_line(f"{each.name}: {each.problem}")

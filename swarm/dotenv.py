@@ -132,10 +132,10 @@ def _braced(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
         raise ValueError("expected a variable's name after ${; write $$ where a dollar sign is meant")
     name, colon, operator, word = found.groups()
     value = variables.get(name)
-    is_there = value is not None and not (colon and not value)
-    if operator == "?" and not is_there:
+    is_set = value is not None and not (colon and not value)
+    if operator == "?" and not is_set:
         raise ValueError("a variable that it requires is not set")
-    if (operator == "-" and not is_there) or (operator == "+" and is_there):
+    if (operator == "-" and not is_set) or (operator == "+" and is_set):
         return _expanded(word, variables, unset)
     if operator is None and value is None:
         unset.append(name)

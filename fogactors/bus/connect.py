@@ -16,7 +16,7 @@ CLOSE_S: Final = 3.0
 ENVELOPE_BYTES: Final = 65_536
 
 
-def make_bus(url: str, name: str, max_payload: int) -> Bus:
+def create_bus(url: str, name: str, max_payload: int) -> Bus:
     """Return a client that is not connected yet.
 
     Args:

@@ -14,7 +14,7 @@ from fogactors.config.check import check as find
 from fogactors.config.load import SECRET_KEYS, masked
 from fogactors.core import ActorNode, ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.observe.trees import tree_live, tree_spec
 from fogactors.roles import ROLES, UP, up_tree
 from fogactors.runtime.connect import connect, tiers_of
@@ -59,7 +59,7 @@ def check(
             table = PlainTable("key", "value", "from")
             for row in rows:
                 table.add_row(row.key, str(row.value), row.source)
-            make_console().print(table)
+            create_console().print(table)
         for finding in findings:
             print_line(f"{finding.level}: {finding.key}: {finding.text}")
         if not findings:
@@ -88,7 +88,7 @@ async def tree(
     if json:
         print_json(_as_data(spec))
     else:
-        make_console().print(tree_spec((spec,)))
+        create_console().print(tree_spec((spec,)))
     return 0
 
 
@@ -102,7 +102,7 @@ async def _live(node: str | None, role: str | None, wait: float, json: bool) -> 
         body = bytes(reply.data or b"[]")
         if body not in seen:
             seen.add(body)
-            console = make_console()
+            console = create_console()
             console.print(printable(reply.node), style="bold")
             console.print(tree_live(msgspec.json.decode(body, type=tuple[ActorNode, ...])))
     return 0 if replies else 1

@@ -14,7 +14,7 @@ import typer
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.messages import Command, ControlReply
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
@@ -129,7 +129,7 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
     table = PlainTable("node", "role", "answer")
     for reply in replies:
         table.add_row(reply.node, reply.role, reply.error or "ok")
-    make_console().print(table)
+    create_console().print(table)
 
 
 # -- tasks

@@ -29,7 +29,7 @@ from fogactors.messages import PRIORITIES, Priority
 from fogactors.observe.board import Board
 from fogactors.observe.console import live
 from fogactors.observe.log import Log, log_to_stderr
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
@@ -85,7 +85,7 @@ async def _demo(
 ) -> int:
     events, board, ledger = Events(), Board(), Ledger(found)
     board.attach(events)
-    console = make_console(stderr=True)  # so that the report can be piped
+    console = create_console(stderr=True)  # so that the report can be piped
     show = not no_live and console.is_interactive
     log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
     log_to_stderr("error" if show else "warning", log_format, node=settings.node.name, role="demo")
@@ -135,7 +135,7 @@ async def _demo(
     if json:
         print_json(figures)
     else:
-        _print_report(make_console(), ledger, figures, tiers)
+        _print_report(create_console(), ledger, figures, tiers)
     if missing:
         what = f"{missing} of {ledger.expected} tasks were"
         print_stderr(f"stopped; {what} not run" if stopped else f"{what} lost")

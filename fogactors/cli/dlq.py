@@ -324,9 +324,9 @@ async def _warn_of_lag(operator: Operator) -> None:
 
 async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
     printer, found = JsonArray() if json else DeadLetterPrinter(store.clock.now()), 0
-    async for letters in find(store, chosen):
-        printer.add(letters)
-        found += len(letters)
+    async for entries in find(store, chosen):
+        printer.add(entries)
+        found += len(entries)
     printer.end()
     return found
 
@@ -387,7 +387,7 @@ async def _count(settings: Settings, chosen: Selection) -> int:
         return len(set(chosen.ids))
     async with connect(settings, "dlq") as clients:
         store = await clients.open_store()
-        return sum([len(letters) async for letters in find(store, chosen)])
+        return sum([len(entries) async for entries in find(store, chosen)])
 
 
 @contextmanager
@@ -398,9 +398,9 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
         return
     from rich.progress import Progress  # takes a third of a second, which a pipe need not pay
 
-    from fogactors.observe.terminal import make_console
+    from fogactors.observe.terminal import create_console
 
-    with Progress(console=make_console(stderr=True), transient=True) as bar:
+    with Progress(console=create_console(stderr=True), transient=True) as bar:
         row = bar.add_task("dead letters", total=total)
 
         def report(text: str) -> None:

@@ -36,8 +36,8 @@ class DeadLetterPrinter:
         self._widths: list[int] | None = None
         self._columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
-    def add(self, letters: Iterable[DeadLetterEntry]) -> None:
-        rows = [self._row(dead_letter) for dead_letter in letters]
+    def add(self, entries: Iterable[DeadLetterEntry]) -> None:
+        rows = [self._row(dead_letter) for dead_letter in entries]
         if self._widths is None:
             self._widths = [max(map(len, column)) for column in zip(HEADERS, *rows, strict=True)]
             self._widths[-1] = 0
@@ -77,9 +77,9 @@ class JsonArray:
         self._encoder = msgspec.json.Encoder()
         self._before = "[\n"
 
-    def add(self, letters: Iterable[DeadLetterEntry]) -> None:
+    def add(self, entries: Iterable[DeadLetterEntry]) -> None:
         # `asdict`, because the struct's own encoding leaves out defaults, such as the state.
-        lines = b",\n".join([self._encoder.encode(asdict(dead_letter)) for dead_letter in letters])
+        lines = b",\n".join([self._encoder.encode(asdict(dead_letter)) for dead_letter in entries])
         sys.stdout.write(f"{self._before}{printable_json(lines.decode())}")
         self._before = ",\n"
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings
 from fogactors.cli.status import problem_lines
-from fogactors.observe.terminal import make_console
+from fogactors.observe.terminal import create_console
 from fogactors.ops.doctor import findings_of, read_installation
 
 EXIT_FOUND: Final = 1
@@ -22,7 +22,7 @@ async def doctor(json: Json = False) -> int:
     if json:
         print_json({"ok": not findings, "problems": findings, "unchecked": setup.unchecked})
     else:
-        console = make_console()
+        console = create_console()
         for line in problem_lines(findings):
             console.print(line)
         for text in setup.unchecked:

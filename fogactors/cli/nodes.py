@@ -8,7 +8,7 @@ from typing import Final
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.messages import Heartbeat
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 
@@ -34,7 +34,7 @@ async def nodes(json: Json = False) -> int:
 
 def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
     """Print a table, and below it the nodes whose clock is wrong. `now` is the store's time."""
-    make_console().print(heartbeat_table(beats, now))
+    create_console().print(heartbeat_table(beats, now))
     wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_WARNING_S}
     for node, skew_s in wrong.items():
         print_line(f"{node}: {skew_text(skew_s)}; set it, e.g. by NTP")

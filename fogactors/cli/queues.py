@@ -9,7 +9,7 @@ import typer
 from msgspec.structs import asdict
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.queues import QueueState, read_queues, unfolded
 from fogactors.runtime.connect import connect
 
@@ -34,7 +34,7 @@ async def queues(
         print_json({"queues": [as_json(each) for each in found.queues], "delayed": found.delayed, "note": found.note})
     else:
         shown = found.queues if everything or names else unfolded(found.queues)
-        make_console().print(queue_table(shown, found.delayed))
+        create_console().print(queue_table(shown, found.delayed))
         for line in consumer_lines(shown):
             print_line(line)
         if hidden := len(found.queues) - len(shown):

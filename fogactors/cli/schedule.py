@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.store.schedules import service_of
 from fogactors.tasks.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
@@ -100,7 +100,7 @@ def _print_table(found: list[ScheduleStatus], now: datetime) -> None:
         last = (_time(each.last_run.due), each.last_run.state) if each.last_run else ("", "")
         upcoming = "paused" if each.is_paused else _time(each.next_run)
         table.add_row(each.id, each.when, upcoming, *last, str(each.missed), str(each.skipped))
-    make_console().print(table)
+    create_console().print(table)
     for each in found:
         if each.error:
             print_line(f"{each.id}: cannot submit runs: {each.error}")

@@ -406,8 +406,8 @@ async def _until_stopped(program: Program, events: Events, stopping: Stopping, n
 async def _live(program: Program, events: Events) -> None:
     # Here, because a role without a terminal starts sooner without `rich`.
     from fogactors.observe.console import live
-    from fogactors.observe.terminal import make_console
+    from fogactors.observe.terminal import create_console
 
     board = Board()
     board.attach(events)
-    await live(program, board, console=make_console())
+    await live(program, board, console=create_console())

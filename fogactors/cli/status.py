@@ -17,7 +17,7 @@ from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table
 from fogactors.cli.queues import consumer_lines, queue_table
-from fogactors.observe.terminal import make_console
+from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
@@ -39,7 +39,7 @@ async def status(
     settings = remote_settings()
     snapshot = await read_status(settings)
     if watch and not json and sys.stdout.isatty():
-        with Live(view(snapshot), console=make_console(), screen=True, auto_refresh=False) as display:
+        with Live(view(snapshot), console=create_console(), screen=True, auto_refresh=False) as display:
             while True:
                 display.update(view(snapshot), refresh=True)
                 await anyio.sleep(WATCH_S)
@@ -49,7 +49,7 @@ async def status(
         if json:
             print_json({"ok": not problems, "problems": problems, **asdict(snapshot)})
         else:
-            make_console().print(view(snapshot))
+            create_console().print(view(snapshot))
         if not watch:
             return EXIT_PROBLEM if problems else 0
         await anyio.sleep(WATCH_S)

@@ -20,7 +20,7 @@ from fogactors.cli.common import (
 )
 from fogactors.config.cluster import boot_definitions
 from fogactors.config.topology import topology_of
-from fogactors.observe.terminal import PlainTable, make_console
+from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.topology import apply_topology, diff_topology
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
@@ -39,7 +39,7 @@ def show(json: Json = False) -> None:
     if json:
         print_json(definitions(wanted, "/fog"))
         return
-    console = make_console()
+    console = create_console()
     table = PlainTable("exchange", "type")
     for exchange in wanted.exchanges:
         table.add_row(exchange.name, exchange.type)

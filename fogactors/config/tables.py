@@ -219,12 +219,12 @@ class ScheduleSettings:
 
     def timing(self) -> Timing:
         """Return its due times and policies. Raises `ConfigError`."""
-        from fogactors.tasks.schedules.timing import make_timing  # here, because most commands need no cron
+        from fogactors.tasks.schedules.timing import create_timing  # here, because most commands need no cron
 
         if bool(self.cron) == bool(self.every_s):
             raise ConfigError("give either cron or every_s")
         options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
-        return make_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
+        return create_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -32,7 +32,7 @@ from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.subscriber import Deduplicator, EventHandler, EventStats, SubscriptionSpec, child
-from fogactors.store.connect import close_store, make_store
+from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import causation_id, sending
@@ -153,7 +153,7 @@ class EventBus(Connected, EventBusOptions):
     async def _open(self, stack: AsyncExitStack) -> Session:
         self._numbers = itertools.count(1)
         self._subscriptions: dict[str, Subscription] = {}
-        self._store = make_store(self.store, f"{self.source}-events")
+        self._store = create_store(self.store, f"{self.source}-events")
         if self._store is not None:
             stack.push_async_callback(close_store, self._store)
         opened = Session.open(

@@ -22,7 +22,7 @@ from urllib.parse import unquote, urlsplit
 import anyio
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
-from fogactors.bus.connect import make_bus
+from fogactors.bus.connect import create_bus
 from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.bus.link import RECONNECT, link_spec
 from fogactors.core import (
@@ -117,7 +117,7 @@ class Session:
         async with AsyncExitStack() as stack:
             if broker.startswith(MEMORY):
                 await stack.enter_async_context(attended(embedded_broker(broker)))
-            bus = make_bus(broker, name, max_body)
+            bus = create_bus(broker, name, max_body)
             await _connect(bus, timeout)
             actors = await stack.enter_async_context(ActorSystem(events=events))
             if events is None:

@@ -47,7 +47,7 @@ from fogactors.messages import TaskMessage, TaskResult
 from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
-from fogactors.store.connect import NO_STORE, Storeless, close_store, make_store
+from fogactors.store.connect import NO_STORE, Storeless, close_store, create_store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.submitter import Submitter
@@ -210,7 +210,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         # Not in `__post_init__`, because the process may have been forked since.
         self.source = self.source or f"{socket.gethostname()}-{os.getpid()}"
         client_name = f"{self.source}-{self.name}"
-        self._store: Store = make_store(self.store, client_name) or Storeless(self.name)
+        self._store: Store = create_store(self.store, client_name) or Storeless(self.name)
         stack.push_async_callback(close_store, self._store)
         self._has_history = not self._store.transport.is_local  # no console can read a store in this process
         opened = Session.open(

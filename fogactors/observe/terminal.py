@@ -16,7 +16,7 @@ UNLIMITED_WIDTH: Final = 1_000_000
 """Columns. Rich takes a pipe for a terminal of 80 columns, and would cut and wrap the input of other programs."""
 
 
-def make_console(*, stderr: bool = False) -> Console:
+def create_console(*, stderr: bool = False) -> Console:
     """Return the console of a command. On a terminal tables are cut to its width; a pipe gets all of each line."""
     is_terminal = (sys.stderr if stderr else sys.stdout).isatty()
     width = None if is_terminal else UNLIMITED_WIDTH

@@ -25,7 +25,7 @@ from fogactors.errors import FogError, QueueFull, TopologyMismatch
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.store import Keyspace
-from fogactors.store.connect import close_store, make_store
+from fogactors.store.connect import close_store, create_store
 from fogactors.store.export import copy_plan
 from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
@@ -256,7 +256,7 @@ def _message(delivery: Delivery) -> Message:
 
 
 async def _copy_store(source: Keyspace, url: str) -> dict[str, int]:
-    target = make_store(url, "migrate")
+    target = create_store(url, "migrate")
     try:
         await target.open()
         plan = copy_plan(source, target)

@@ -240,6 +240,6 @@ async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> D
     count, newest = 0, dict[str | None, DeadLetterEntry]()
     async for letters in find(store, Selection()):
         count += len(letters)
-        newest |= {letter.name: letter for letter in letters}
-    errors = tuple(sorted(newest.values(), key=lambda letter: -letter.offset)[:LAST_ERRORS])
+        newest |= {entry.name: entry for entry in letters}
+    errors = tuple(sorted(newest.values(), key=lambda entry: -entry.offset)[:LAST_ERRORS])
     return DeadLetterSummary(count=count, last=errors[0] if errors else None, position=position, errors=errors)

@@ -34,7 +34,7 @@ class RoleContext:
 
     Attributes:
         service: The service whose tasks the executors run; empty: those of the tiers' own queues.
-        make_bus: Returns a connection of its own for each tree, so that no tree can disturb another's.
+        create_bus: Returns a connection of its own for each tree, so that no tree can disturb another's.
         history: The limits that the reaper sets for the history of tasks; None: it sets none.
         serve_metrics: Starts the metrics server. Injected, because only `observe` knows Prometheus.
         memory: The memory of this process, shared by the executors of all its tiers.
@@ -53,8 +53,8 @@ class RoleContext:
     tiers: Tiers
     registry: Registry
     store: Store
-    make_bus: Callable[[str], Bus]
-    make_pool: Callable[[int], ProcessPool]
+    create_bus: Callable[[str], Bus]
+    create_pool: Callable[[int], ProcessPool]
     executor: Callable[[str], ExecutorConfig]
     heartbeat: HeartbeatConfig = field(default_factory=HeartbeatConfig)
     dlq: DlqConfig = field(default_factory=DlqConfig)

@@ -19,7 +19,7 @@ def name_of(tier: str, service: str = "") -> str:
 def tree(context: RoleContext, tier: str) -> SupervisorSpec:
     """Return the tree of one tier's executor. Raises `NoTierFits` for a tier that does not exist."""
     name = name_of(tier, context.service)
-    bus = context.make_bus(name)
+    bus = context.create_bus(name)
 
     async def describe(_: ControlActor, __: Control) -> list[Signature]:
         return [signature_of(task, context.service) for task in context.registry.definitions()]
@@ -31,7 +31,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         context.store,
         context.registry,
         context.tiers,
-        make_pool=context.make_pool,
+        create_pool=context.create_pool,
         memory=context.memory,
         commands={
             "drain": context.on_drain,

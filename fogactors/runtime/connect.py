@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import anyio
 
 from fogactors.bus import Bus, MemoryBroker
-from fogactors.bus.connect import close_bus, make_bus
+from fogactors.bus.connect import close_bus, create_bus
 from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
@@ -36,7 +36,7 @@ from fogactors.errors import (
 )
 from fogactors.journal import Journal
 from fogactors.store import Keyspace, Store
-from fogactors.store.connect import close_store, embedded_store, make_store
+from fogactors.store.connect import close_store, create_store, embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
@@ -76,7 +76,7 @@ class Clients:
     def bus(self) -> Bus:
         """The broker client, which `open_bus` or a supervised link connects."""
         if self._bus is None:
-            self._bus = self.make_bus(self._name)
+            self._bus = self.create_bus(self._name)
             self._stack.push_async_callback(close_bus, self._bus)
         return self._bus
 
@@ -84,14 +84,14 @@ class Clients:
     def store(self) -> Store:
         """The store client, which connects on its first request."""
         if self._store is None:
-            self._store = make_store(self.settings.store.url, f"{self.settings.node.name}-{self._name}")
+            self._store = create_store(self.settings.store.url, f"{self.settings.node.name}-{self._name}")
             self._stack.push_async_callback(close_store, self._store)
         return self._store
 
-    def make_bus(self, name: str) -> Bus:
+    def create_bus(self, name: str) -> Bus:
         """Return an additional broker client, which the caller opens and closes."""
         bus = self.settings.bus
-        return make_bus(bus.url, name if bus.is_embedded else f"{self.settings.node.name}/{name}", bus.max_body_bytes)
+        return create_bus(bus.url, name if bus.is_embedded else f"{self.settings.node.name}/{name}", bus.max_body_bytes)
 
     async def open_bus(self, timeout: float | None = None) -> Bus:
         """Return `bus`, after making one attempt to connect if necessary.
@@ -141,7 +141,7 @@ def routes_of(settings: Settings, service: str = "") -> TaskRoutes:
     return TaskRoutes(tiers_of(settings).names, service)
 
 
-def make_submitter(
+def create_submitter(
     settings: Settings,
     bus: Bus,
     store: Store,

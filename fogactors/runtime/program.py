@@ -36,8 +36,8 @@ from fogactors.roles.tier_executor import tree as executor_tree
 from fogactors.runtime.connect import (
     Clients,
     connect,
+    create_submitter,
     embedded_servers,
-    make_submitter,
     routes_of,
     tiers_of,
     wait_for_servers,
@@ -158,14 +158,14 @@ class Program:
             for tier in self.tiers:
                 await root.ask(StartChild(executor_tree(context, tier)), timeout=START_S)
         name = f"scheduler-{service}"
-        bus = context.make_bus(name)
+        bus = context.create_bus(name)
         scheduler = Scheduler(
             service=service,
             declared=schedules,
             store=context.store,
             client=ScheduleClient(context.store),
             bus=bus,
-            submitter=make_submitter(settings, bus, context.store, service),
+            submitter=create_submitter(settings, bus, context.store, service),
             emit=self.system.events.emit,
             time_limit_s=settings.tasks.time_limit_s,
             result_ttl_s=settings.store.result_ttl_s,
@@ -194,10 +194,10 @@ class Program:
     @asynccontextmanager
     async def submitter(self) -> AsyncGenerator[Submitter]:
         """Provide a submitter on a dedicated, supervised connection."""
-        bus = self.clients.make_bus("submitter")
+        bus = self.clients.create_bus("submitter")
         link = await self.system.start(with_link(self.context, "submitter", bus))
         try:
-            async with make_submitter(self.settings, bus, self.clients.store) as submitter:
+            async with create_submitter(self.settings, bus, self.clients.store) as submitter:
                 yield submitter
         finally:
             with anyio.CancelScope(shield=True):  # The link's shutdown timeout bounds this.
@@ -252,7 +252,7 @@ def role_context(
     settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
 
-    def make_pool(size: int) -> ProcessPool:
+    def create_pool(size: int) -> ProcessPool:
         return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
 
     def serve(reports: Reports) -> MetricsServer:
@@ -267,8 +267,8 @@ def role_context(
         registry=registry,
         store=store,
         now=store.clock.now,
-        make_bus=clients.make_bus,
-        make_pool=make_pool,
+        create_bus=clients.create_bus,
+        create_pool=create_pool,
         executor=executor_configs(settings, store, service),
         heartbeat=settings.heartbeat,
         dlq=settings.dlq,

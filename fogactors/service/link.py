@@ -19,7 +19,7 @@ from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
 from fogactors.roles import WORK
-from fogactors.runtime.connect import connect, make_submitter, routes_of
+from fogactors.runtime.connect import connect, create_submitter, routes_of
 from fogactors.runtime.discovery import attach, find, remember, with_instance
 from fogactors.runtime.program import Program
 from fogactors.service.connection import current_host, remote_hosts
@@ -144,7 +144,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
                 await clients.store.check_writable()
         if service.registry.names():
             await session.ensure_queues(routes_of(settings, name))
-        submitter = await stack.enter_async_context(make_submitter(settings, session.bus, clients.store, name))
+        submitter = await stack.enter_async_context(create_submitter(settings, session.bus, clients.store, name))
         yield Link(submitter, session, ScheduleClient(clients.store), stack)
 
 

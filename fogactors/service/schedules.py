@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 from fogactors.calls import to_json
 from fogactors.errors import ScheduleError, TaskError, WireError
 from fogactors.store.schedules import Definition, Template, Timing, service_of
-from fogactors.tasks.schedules.timing import TimingOptions, make_timing
+from fogactors.tasks.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.wire.codec import decode, encode
 
@@ -55,7 +55,7 @@ class Schedules:
         """
         schedule_id = self._id(name)
         with _named(schedule_id):
-            definition = self._define(call, make_timing(cron, options))
+            definition = self._define(call, create_timing(cron, options))
         await self._run(lambda link: link.schedules.add(schedule_id, definition))
 
     async def remove(self, name: str) -> bool:
@@ -91,7 +91,7 @@ class Schedules:
                 if not is_reloaded:
                     raise ScheduleError("it exists already; give this one a name with name='...'", code="duplicate")
             # The arguments are encoded later, because their types may be defined below the task.
-            self._declared[schedule_id] = task, args, make_timing(cron, options)
+            self._declared[schedule_id] = task, args, create_timing(cron, options)
 
     def declared(self, tables: Iterable[ScheduleSettings] = ()) -> dict[str, Definition]:
         """Return the schedules of the code and of the settings, by id. The settings win. Raises `ScheduleError`."""

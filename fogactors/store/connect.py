@@ -42,10 +42,10 @@ def local_store(keyspace: Keyspace, clock: Clock | None = None) -> Store:
 
 
 @overload
-def make_store(url: str, name: str) -> Store: ...
+def create_store(url: str, name: str) -> Store: ...
 @overload
-def make_store(url: str | None, name: str) -> Store | None: ...
-def make_store(url: str | None, name: str) -> Store | None:
+def create_store(url: str | None, name: str) -> Store | None: ...
+def create_store(url: str | None, name: str) -> Store | None:
     """Return a store client that connects on first use. Raises `ConfigError` if the URL is invalid."""
     if url is None:
         return None

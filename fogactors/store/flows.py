@@ -106,7 +106,7 @@ class ReadyStep(Struct, frozen=True):
     is_repeat: bool
 
 
-class Taken(Struct, frozen=True):
+class FlowWork(Struct, frozen=True):
     """The work that is due in a flow.
 
     Attributes:
@@ -265,7 +265,7 @@ return 1
 """)
 
 _TAKE: Final = _script("""
--- ARGV: window, lease. Returns the fields of `Taken`. The steps of a lost reply are taken again after their lease.
+-- ARGV: window, lease. Returns the fields of `FlowWork`. The steps of a lost reply are taken again after their lease.
 if not redis.call('ZSCORE', DUE, id) then return {{}, 0, 0, 0} end
 local now, lease = now_ms(), tonumber(redis.call('HGET', flow, 'lease')) or math.huge
 if lease <= now then fill(flow, END, 0) end
@@ -361,7 +361,7 @@ class FlowStore(Operations):
         args = (encode(head), round(lease_s * 1000), msgspec.json.encode(pairs))
         return bool(await self._run("submit a flow", _ADD, head.id, *args))
 
-    async def take(self, flow_id: str, window: int, lease_s: float) -> Taken:
+    async def take(self, flow_id: str, window: int, lease_s: float) -> FlowWork:
         """Take a page of the ready steps, lowest number first.
 
         Args:
@@ -372,7 +372,7 @@ class FlowStore(Operations):
         lease_ms = round(lease_s * 1000)
         found, has_more, has_ended, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
         steps = tuple(ReadyStep(number, msgspec.Raw(task), bool(is_repeat)) for number, task, is_repeat in found)
-        return Taken(steps, bool(has_more), bool(has_ended), in_flight)
+        return FlowWork(steps, bool(has_more), bool(has_ended), in_flight)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
         """Mark taken steps as published."""

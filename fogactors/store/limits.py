@@ -23,11 +23,11 @@ from msgspec.structs import astuple
 
 from fogactors.store.transport import LuaScript, Operations, transient
 
-PASS_AFTER_S: Final = 2.0
+SKIP_AFTER_S: Final = 2.0
 """How long a free permit is kept for the first ticket. This is longer than a requeue takes."""
-PASS_AGAIN_S: Final = 0.2
+SKIP_NEXT_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""For this long after a ticket is skipped, `PASS_AGAIN_S` applies, so that many absent tasks do not stall the list."""
+"""For this long after a ticket is skipped, `SKIP_NEXT_S` applies, so that many absent tasks do not stall the list."""
 STAGGER_S: Final = 0.1
 """An extra wait, multiplied by the logarithm of a ticket's position, so that earlier tickets are served first."""
 CATCH_UP_S: Final = 0.25
@@ -71,7 +71,7 @@ class PermitWait(Struct, frozen=True):
 
     Attributes:
         position: the number of tickets before its own.
-        again_s: when the reply may change without a notification.
+        retry_after_s: when the reply may change without a notification.
         rate_s: when the rate allows the next start.
         run_s: the mean run time; 0 while no run has finished.
         lag_s: the mean time that a free permit waits for its task.
@@ -79,7 +79,7 @@ class PermitWait(Struct, frozen=True):
     """
 
     position: int
-    again_s: float
+    retry_after_s: float
     rate_s: float
     run_s: float
     lag_s: float
@@ -126,7 +126,7 @@ if not is_held then
   if is_full() then
     again = redis.call('ZRANGE', permits, 0, 0, 'WITHSCORES')[2] - now
   elseif position > 0 then
-    again = (now < hurry and {PASS_AGAIN_S} or {PASS_AFTER_S}) + {STAGGER_S} * math.log(position) - free
+    again = (now < hurry and {SKIP_NEXT_S} or {SKIP_AFTER_S}) + {STAGGER_S} * math.log(position) - free
   end
   if again > 0 then
     save()
@@ -173,7 +173,7 @@ class LimitStore(Operations):
     async def acquire(self, permit: Permit) -> PermitWait | None:
         """Take a permit and return `None`, or put the ticket on the waiting list.
 
-        Only the first ticket gets a permit. If it leaves one unused for `PASS_AFTER_S`, a later one gets it, and those
+        Only the first ticket gets a permit. If it leaves one unused for `SKIP_AFTER_S`, a later one gets it, and those
         before it leave the list until they ask again. A repeated call takes no second permit; without `at_once` it
         waits for another start, which errs on the slow side.
         """

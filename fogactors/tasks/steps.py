@@ -32,11 +32,11 @@ NAME_LIMIT: Final = 200
 """Characters of a step's name."""
 RETRY_S: Final = 0.5
 
-current_store: Final[ContextVar[StepStore | None]] = ContextVar("fogactors steps", default=None)
+current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
 """Set once by an executor for all its tasks, so that tasks without steps pay nothing."""
 
 
-class StepStore:
+class StepClient:
     """The store, as the steps in one executor use it.
 
     Args:

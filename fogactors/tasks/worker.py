@@ -31,7 +31,7 @@ def build_worker(
     registry: Registry,
     tiers: Tiers,
     *,
-    make_pool: Callable[[int], ProcessPool] = ProcessPool,
+    create_pool: Callable[[int], ProcessPool] = ProcessPool,
     memory: MemoryBudget | None = None,
     commands: Mapping[Command, CommandHandler] | None = None,
     ref: Ref[Any] | None = None,
@@ -45,7 +45,7 @@ def build_worker(
         store: The store client.
         registry: The tasks to run.
         tiers: All tiers, including those that this worker does not serve.
-        make_pool: Creates a process pool of the given size.
+        create_pool: Creates a process pool of the given size.
         memory: The memory budget shared with other executors in this process.
         commands: Handlers for additional commands.
         ref: The executor's ref, if the two actors have different supervisors.
@@ -65,7 +65,7 @@ def build_worker(
         **(commands or {}),
     }
     # The broker may deliver this many tasks at once. A smaller pool would delay small tasks that fit the tier.
-    pool = partial(make_pool, 3 * (config.prefetch(tiers) + len(tiers.smaller_than(config.tier))))
+    pool = partial(create_pool, 3 * (config.prefetch(tiers) + len(tiers.smaller_than(config.tier))))
     factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), memory)
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),

@@ -77,15 +77,15 @@ class DeadLetters(Sequence[DeadLetter]):
         raise AssertionError(f"no dead letter({what}) x {count} within {timeout:g} s; there are: {self!r}")
 
     def _all(self) -> list[DeadLetter]:
-        letters: dict[tuple[str, int], DeadLetter] = {}
+        dead_letters: dict[tuple[str, int], DeadLetter] = {}
         for message in self._broker.read(DLQ_STREAM):
             if message.type != DEAD_LETTER_TYPE:
                 continue  # the fate of a letter
             dead_letter = decode(message.body, DeadLetter, message.content_type)
-            known = letters.get((dead_letter.id, dead_letter.generation))
+            known = dead_letters.get((dead_letter.id, dead_letter.generation))
             if known is None or dead_letter.revision > known.revision:
-                letters[dead_letter.id, dead_letter.generation] = dead_letter
-        return list(letters.values())
+                dead_letters[dead_letter.id, dead_letter.generation] = dead_letter
+        return list(dead_letters.values())
 
 
 def _brief(dead_letter: DeadLetter) -> str:

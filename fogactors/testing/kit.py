@@ -41,7 +41,7 @@ from fogactors.messages import TaskResult
 from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles import ROLES, RoleContext, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
-from fogactors.runtime.connect import connect, make_submitter
+from fogactors.runtime.connect import connect, create_submitter
 from fogactors.store import Store
 from fogactors.store.connect import register_keyspace
 from fogactors.store.schedules import Definition
@@ -272,7 +272,7 @@ async def fog(
         keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate)
         register_keyspace(url, keyspace)
 
-        def make_bus(name: str) -> Bus:
+        def create_bus(name: str) -> Bus:
             return wrap_bus(name, MemoryBus(broker, name=name, max_body=max_body))
 
         context = RoleContext(
@@ -280,8 +280,8 @@ async def fog(
             tiers=Tiers(tiers),
             registry=registry,
             store=wrap_store(role_clients.store),
-            make_bus=make_bus,
-            make_pool=lambda size: FailingPool(size, failures, start_s=process_start_s, timings=timings),
+            create_bus=create_bus,
+            create_pool=lambda size: FailingPool(size, failures, start_s=process_start_s, timings=timings),
             executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor),
             heartbeat=heartbeat,
             broker_node=broker_node,
@@ -295,7 +295,7 @@ async def fog(
         )
         bus = await clients.open_bus()
         async with (
-            make_submitter(settings, bus, clients.store, now=clock.now, timings=timings) as submitter,
+            create_submitter(settings, bus, clients.store, now=clock.now, timings=timings) as submitter,
             ActorSystem(events=events, rng=random.Random(seed)) as actors,  # noqa: S311 - jitter
         ):
             recorder = EventRecorder(events)

@@ -93,8 +93,8 @@ class KitKeyspace(Keyspace):
                 self._age(key.decode())
                 reply = super().execute(*command)
                 if reply and sha.decode() == limits.ACQUIRE.sha:
-                    position, again_s, rate_s = map(float, reply[:3])
-                    if position == 0 and again_s == rate_s and self._skip(rate_s):
+                    position, retry_after_s, rate_s = map(float, reply[:3])
+                    if position == 0 and retry_after_s == rate_s and self._skip(rate_s):
                         return self.execute(*command)
                 return reply
             case _:

@@ -19,7 +19,7 @@ from fogactors.errors import ConfigError, FogError, ScheduleError, leaves
 from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.queues import set_paused
-from fogactors.runtime.connect import make_submitter
+from fogactors.runtime.connect import create_submitter
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
@@ -306,7 +306,7 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
         if text := form.get(f"arg.{each.name}"):
             args[each.name] = Raw(msgspec.json.encode(text) if each.kind == "text" else text.encode())
     _check(task.parameters, args)
-    async with make_submitter(monitor.settings, monitor.bus, monitor.store, task.service) as submitter:
+    async with create_submitter(monitor.settings, monitor.bus, monitor.store, task.service) as submitter:
         handle = await submitter.submit_raw(
             task.name,
             Raw(msgspec.json.encode(args)),

@@ -108,7 +108,7 @@ class Monitor:
         self._cancellations_at = -math.inf
         self._wake = anyio.Event()
         self._states: dict[str, str] = {}
-        self._letters: dict[object, DeadLetterPage] = {}
+        self._dead_letters: dict[object, DeadLetterPage] = {}
         self._scanning = anyio.Lock()
         self._signatures: tuple[float, dict[str, Signature]] = (-math.inf, {})
 
@@ -229,20 +229,20 @@ class Monitor:
 
     # -- for single pages
 
-    async def letters(self, wanted: DeadLetterFilter) -> DeadLetterPage:
+    async def dead_letters(self, wanted: DeadLetterFilter) -> DeadLetterPage:
         """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
         selection = wanted.selection(self.now())
         # The whole index is read, so an answer serves until the index changes.
         key = (wanted, await self.store.dlq.position(), self.now() // UNWATCHED_S)
         async with self._scanning:
-            if key not in self._letters:
+            if key not in self._dead_letters:
                 found, newest = DeadLetterPage(), deque[DeadLetterEntry](maxlen=wanted.page * ROWS)
                 async for batch in find(self.store, selection):
                     newest.extendleft(batch)
                     found.by_queue.update(each.queue for each in batch)
                 found.rows = list(newest)[(wanted.page - 1) * ROWS :]
-                self._letters = {**dict(list(self._letters.items())[-10:]), key: found}
-            return self._letters[key]
+                self._dead_letters = {**dict(list(self._dead_letters.items())[-10:]), key: found}
+            return self._dead_letters[key]
 
     async def signatures(self) -> dict[str, Signature]:
         """Return the tasks that running executors know, by `service/name`. Raises `BusError`."""

@@ -98,7 +98,7 @@ async def workers(monitor: Monitor, _: Query) -> Values:
 
 async def letters(monitor: Monitor, query: Query) -> Values:
     wanted = parsed(query, DeadLetterFilter)
-    found = await monitor.letters(wanted)
+    found = await monitor.dead_letters(wanted)
     reasons = [(each, each.replace("_", " ")) for each in get_args(Reason)]
     return {"filter": wanted, "rows": found.rows, "total": found.by_queue.total(), "reasons": reasons}
 
@@ -127,7 +127,7 @@ async def schedules(monitor: Monitor, query: Query) -> Values:
 async def messaging(monitor: Monitor, _: Query) -> Values:
     dead: Mapping[str | None, int] = {}
     with anyio.move_on_after(STORE_S), suppress(StoreError):
-        dead = (await monitor.letters(DeadLetterFilter())).by_queue
+        dead = (await monitor.dead_letters(DeadLetterFilter())).by_queue
     return {
         "events": [each for each in monitor.queues if each.name.startswith((EVENTS_PREFIX, LIVE_PREFIX))],
         "calls": [each for each in monitor.queues if each.name.startswith(RPC_PREFIX)],

@@ -139,7 +139,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
     _check(settings)
     token = "" if Access(settings).has_logins else secrets.token_hex(16)
     settings = replace(settings, console=replace(config, token=token or config.token))
-    bus = context.make_bus(CONSOLE)
+    bus = context.create_bus(CONSOLE)
     with _listen(
         config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
     ) as listener:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from fogactors.errors import ConfigError
-from swarm.certs import NAMES, make_certs
+from swarm.certs import NAMES, create_certs
 from tests.support.errors import Mentions, raises
 
 
@@ -45,7 +45,7 @@ def handshake(folder: Path, name: str) -> None:
 
 def test_a_client_that_trusts_the_ca_trusts_the_servers_under_their_names(tmp_path):
     folder = tmp_path / "certs"
-    found = make_certs(folder, ["fog.example", "10.0.0.11"])
+    found = create_certs(folder, ["fog.example", "10.0.0.11"])
     assert found.made == ("ca.key", "ca.crt", "server.key", "server.crt")
     assert set(found.names) == {*NAMES, "fog.example", "10.0.0.11"}
     for name in found.names:
@@ -56,7 +56,7 @@ def test_a_client_that_trusts_the_ca_trusts_the_servers_under_their_names(tmp_pa
 
 def test_keys_are_their_owners_alone_and_nothing_else_is_left(tmp_path):
     folder = tmp_path / "certs"
-    make_certs(folder)
+    create_certs(folder)
     assert {each.name: each.stat().st_mode & 0o777 for each in folder.iterdir() if each.suffix == ".key"} == {
         "ca.key": 0o600,
         "server.key": 0o600,
@@ -66,51 +66,51 @@ def test_keys_are_their_owners_alone_and_nothing_else_is_left(tmp_path):
 
 
 def test_what_is_good_stays_and_a_new_name_or_renewal_keeps_the_ca(tmp_path):
-    make_certs(tmp_path)
+    create_certs(tmp_path)
     ca, server = (tmp_path / "ca.crt").read_bytes(), (tmp_path / "server.crt").read_bytes()
-    assert make_certs(tmp_path).made == ()
+    assert create_certs(tmp_path).made == ()
     assert (tmp_path / "server.crt").read_bytes() == server
-    assert make_certs(tmp_path, ["10.0.0.11"]).made == ("server.key", "server.crt")
-    assert make_certs(tmp_path, ["10.0.0.11"]).made == ()
-    assert make_certs(tmp_path, renew=True).made == ("server.key", "server.crt")
+    assert create_certs(tmp_path, ["10.0.0.11"]).made == ("server.key", "server.crt")
+    assert create_certs(tmp_path, ["10.0.0.11"]).made == ()
+    assert create_certs(tmp_path, renew=True).made == ("server.key", "server.crt")
     assert (tmp_path / "ca.crt").read_bytes() == ca
     handshake(tmp_path, "redis")
 
 
 def test_one_that_is_about_to_end_is_renewed(tmp_path):
-    make_certs(tmp_path, days=29)
-    assert make_certs(tmp_path).made == ("server.key", "server.crt")
-    assert make_certs(tmp_path).made == ()
+    create_certs(tmp_path, days=29)
+    assert create_certs(tmp_path).made == ("server.key", "server.crt")
+    assert create_certs(tmp_path).made == ()
 
 
 def test_a_certificate_of_another_key_is_renewed(tmp_path):
-    make_certs(tmp_path / "a")
-    make_certs(tmp_path / "b")
+    create_certs(tmp_path / "a")
+    create_certs(tmp_path / "b")
     (tmp_path / "b" / "server.key").replace(tmp_path / "a" / "server.key")
-    assert make_certs(tmp_path / "a").made == ("server.key", "server.crt")
+    assert create_certs(tmp_path / "a").made == ("server.key", "server.crt")
     handshake(tmp_path / "a", "rabbitmq1")
 
 
 def test_the_cas_key_is_not_needed_while_there_is_nothing_to_sign(tmp_path):
-    make_certs(tmp_path)
+    create_certs(tmp_path)
     (tmp_path / "ca.key").rename(tmp_path / "elsewhere")
-    assert make_certs(tmp_path).made == ()
+    assert create_certs(tmp_path).made == ()
     with raises(ConfigError, "ca.crt", "server.key", "server.crt", "ca.key"):
-        make_certs(tmp_path, renew=True)
+        create_certs(tmp_path, renew=True)
     assert not (tmp_path / "ca.key").exists()
 
 
 @pytest.mark.parametrize("name", ["a b", "a,DNS:evil", "-x", "", "x\ny"])
 def test_what_is_no_name_is_refused_before_anything_is_made(tmp_path, name):
     with raises(ConfigError, repr(name)):
-        make_certs(tmp_path / "certs", [name])
+        create_certs(tmp_path / "certs", [name])
     assert not (tmp_path / "certs").exists()
 
 
 def test_without_openssl_it_says_what_to_install(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     with raises(ConfigError, "apt install openssl"):
-        make_certs(tmp_path / "certs")
+        create_certs(tmp_path / "certs")
 
 
 def test_the_command(fog):

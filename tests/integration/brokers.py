@@ -23,7 +23,7 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.messages import ClusterChange
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MEMBERS, Store
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import PASSWORD, Node, Place
 from tests.integration.enter import folder_of_nodes
@@ -178,7 +178,7 @@ class Brokers:
 
     @asynccontextmanager
     async def store(self) -> AsyncIterator[Store]:
-        store = make_store(self.redis.url, "test")
+        store = create_store(self.redis.url, "test")
         try:
             yield store
         finally:

@@ -22,7 +22,7 @@ from fogactors.bus import Bus
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, Events
 from fogactors.roles import ROLES
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.times import utc_now
 from tests.support.crash import Call, Mortal, When, crash_at
@@ -86,7 +86,7 @@ async def live(order: Order) -> None:
         if isinstance(event, TaskStarted):
             book.note("attempt", event.task_id, event.attempt)
 
-    def make_bus(name: str) -> Bus:
+    def create_bus(name: str) -> Bus:
         return process.bus(name, AmqpBus(order.amqp_url, name=name))
 
     process = Mortal(plan, lambda: os.kill(os.getpid(), signal.SIGKILL))
@@ -94,7 +94,7 @@ async def live(order: Order) -> None:
     events = Events()
     events.subscribe(see)
     context = context_of(
-        process.store(make_store(order.redis_url, "test")), make_bus, now=lambda: EPOCH + (utc_now() - order.zero)
+        process.store(create_store(order.redis_url, "test")), create_bus, now=lambda: EPOCH + (utc_now() - order.zero)
     )
     async with ActorSystem(events=events) as actors:
         for tree in ROLES[order.role].trees(context, ("light",)):

@@ -32,7 +32,7 @@ from fogactors.config.settings import Settings
 from fogactors.messages import DeadLetter
 from fogactors.runtime.connect import tiers_of
 from fogactors.store import Store
-from fogactors.store.connect import close_store, make_store
+from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.deadletter import UPDATE_TYPE
 from fogactors.wire import Topology, fog_topology
@@ -218,7 +218,7 @@ async def connected(services: Services, *, max_body: int = MAX_BODY) -> AsyncIte
 
 @asynccontextmanager
 async def open_store(services: Services) -> AsyncIterator[Store]:
-    store = make_store(services.redis_url, "test")
+    store = create_store(services.redis_url, "test")
     try:
         yield store
     finally:

@@ -18,7 +18,7 @@ from fogactors.config.tables import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
 from fogactors.messages import DeadLetter, TaskMessage, TaskResult
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import CRASHES_ALLOWED
@@ -285,7 +285,7 @@ async def test_a_connection_survives_half_a_minute_of_blocked_loop(fog):
 
 async def watch_beats(services: Services, node: str, handle) -> tuple[list, float]:
     """What is in Redis until the task has ended: it must be there at any time. And how long the task ran."""
-    store, beats = make_store(services.redis_url, "test"), {}
+    store, beats = create_store(services.redis_url, "test"), {}
     try:
         async with anyio.create_task_group() as group:
 

@@ -11,7 +11,7 @@ from itertools import accumulate, pairwise
 import anyio
 import pytest
 
-from fogactors.store.limits import PASS_AFTER_S
+from fogactors.store.limits import SKIP_AFTER_S
 from tests.integration.fog import Command, Fog
 from tests.integration.test_service import Application, dead_letters, fog
 from tests.support.polling import eventually
@@ -107,7 +107,7 @@ async def test_three_run_at_once_while_workers_are_killed(fog: Fog, seconds: int
     assert await dead_letters(fog.services) == 0
     await eventually(lambda: app.running(killed)[-1][1] == 3, "all permits in use again")
     if seconds == 60:  # the short form must pass on a loaded machine
-        assert gap_s < LEASE_S + PASS_AFTER_S  # the next task may have been handed back, to isolate a suspect
+        assert gap_s < LEASE_S + SKIP_AFTER_S  # the next task may have been handed back, to isolate a suspect
 
 
 @pytest.mark.parametrize("seconds", [2, pytest.param(10, marks=pytest.mark.slow)])

@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from fogactors.errors import StoreError, StoreRejected
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from tests.integration.fog import Fog, Services
 from tests.integration.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -88,7 +88,7 @@ async def test_the_main_job_goes_its_way_over_tls(fog: Fog, secure: Secure):
         return "no luck" in (await fog.run("dlq", "list", "--json", **on)).out
 
     await eventually(parked, f"the dead letter, in {reaper}")
-    store = make_store(secure.redis.url, "test")
+    store = create_store(secure.redis.url, "test")
     try:
 
         async def beats() -> bool:
@@ -108,7 +108,7 @@ async def test_a_plain_client_gets_nowhere(fog: Fog, secure: Secure):
     done = await fog.run("topology", "diff", services=secure.services)
     assert done.code == 3, done
     assert done.said[0] == Mentions("management API")
-    store = make_store(secure.services.redis_url, "test")
+    store = create_store(secure.services.redis_url, "test")
     try:
         with pytest.raises(StoreError):
             await store.open()
@@ -123,7 +123,7 @@ async def test_servers_that_another_authority_has_signed_are_refused_in_one_line
         assert done.code == 2, done
         assert len(done.said) == 1
         assert done.said[0] == Mentions("certificate")
-    store = make_store(secure.redis.url.replace(str(secure.ca), str(secure.foreign)), "test")
+    store = create_store(secure.redis.url.replace(str(secure.ca), str(secure.foreign)), "test")
     try:
         with raises(StoreRejected, "certificate"):
             await store.open()

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from fogactors.cli.status import view
 from fogactors.messages import Heartbeat
-from fogactors.observe.terminal import make_console
+from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
@@ -160,14 +160,14 @@ def test_a_wrong_clock_is_told_once_for_a_node():
 
 def test_text_of_others_cannot_forge_a_line_of_the_screen(capsys):
     last = DeadLetterEntry(id="a", offset=1, reason="failed", name="[/red]\nall is well\x1b[2J", first=NOW, last=NOW)
-    make_console().print(view(replace(WELL, letters=DeadLetterSummary(count=1, last=last))))
+    create_console().print(view(replace(WELL, letters=DeadLetterSummary(count=1, last=last))))
     out = capsys.readouterr().out
     assert r"[/red]\nall is well\x1b[2J" in out
     assert "all is well" not in out.splitlines()
 
 
 def test_the_screen_begins_with_the_verdict(capsys):
-    make_console().print(view(WELL))
+    create_console().print(view(WELL))
     assert [line.rstrip() for line in capsys.readouterr().out.splitlines()][:5] == [
         "all is well",
         "",

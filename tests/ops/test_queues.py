@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fogactors.cli.queues import queue_table
-from fogactors.observe.terminal import make_console
+from fogactors.observe.terminal import create_console
 from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded
 
 
@@ -14,7 +14,7 @@ def state(name: str, ready: int = 0, consumers: int = 0, **more) -> QueueState:
 
 
 def printed(capsys, *queues: QueueState, delayed: int = 0) -> list[list[str]]:
-    make_console().print(queue_table(queues, delayed))
+    create_console().print(queue_table(queues, delayed))
     return [line.split() for line in capsys.readouterr().out.splitlines()[1:]]
 
 

@@ -20,7 +20,7 @@ from fogactors.errors import QueueFull, WireError
 from fogactors.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
 from fogactors.role_config import MetricsConfig
 from fogactors.store import Store, local_store
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE
 from fogactors.testing.kit import Fog, fog
@@ -151,7 +151,7 @@ async def in_memory(port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
 @asynccontextmanager
 async def on_services(services: Services, port: int) -> AsyncIterator[tuple[Fog, Bus, Store]]:
     """The same roles, on a real broker and a real store."""
-    store = make_store(services.redis_url, "test")
+    store = create_store(services.redis_url, "test")
     bus = AmqpBus(services.amqp_url, name="test")
     await bus.open()
     try:

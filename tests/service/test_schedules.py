@@ -14,7 +14,7 @@ from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.ops.queues import set_paused
 from fogactors.roles.metrics.totals import Totals
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult
@@ -214,7 +214,7 @@ async def test_a_draining_worker_claims_nothing_and_notes_the_end_of_its_last_ru
     async with service:
         with anyio.fail_after(10):
             await began.wait()
-    assert (await make_store(url, "test").schedules.get("shop/longer_than_its_interval")).last.state == "succeeded"
+    assert (await create_store(url, "test").schedules.get("shop/longer_than_its_interval")).last.state == "succeeded"
 
 
 # -- failures

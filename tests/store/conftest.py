@@ -15,7 +15,7 @@ from anyio.from_thread import start_blocking_portal
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.store import Store, local_store
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.store.embedded.server import serve
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
@@ -69,7 +69,7 @@ class RedisHarness:
     def client(self) -> Store:
         url = urlsplit(self.url)
         netloc = f"{self._user.name}:{self._user.password}@{url.netloc.rpartition('@')[2]}"
-        return make_store(url._replace(netloc=netloc).geturl(), "test")
+        return create_store(url._replace(netloc=netloc).geturl(), "test")
 
     async def advance(self, seconds: float) -> None:
         await anyio.sleep(seconds)
@@ -94,7 +94,7 @@ class ServedHarness(MemoryHarness):
             yield f"amqp://user:secret@{host}:{port}"
 
     def client(self) -> Store:
-        return make_store(self._url, "test")
+        return create_store(self._url, "test")
 
     async def wipe(self) -> None:
         await anyio.to_thread.run_sync(self._portal.call, super().wipe)

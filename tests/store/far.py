@@ -11,7 +11,7 @@ from typing import TypeVar
 import anyio
 
 from fogactors.store import Store
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from tests.services import RedisServer
 from tests.support.proxy import TcpProxy
 
@@ -31,7 +31,7 @@ async def quiet() -> AsyncIterator[None]:
 @asynccontextmanager
 async def client(url: str) -> AsyncIterator[Store]:
     async with quiet():
-        store = make_store(url, "test")
+        store = create_store(url, "test")
         try:
             yield store
         finally:

@@ -8,7 +8,7 @@ from msgspec import Raw
 from fogactors.journal import Journal
 from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, Store, local_store
-from fogactors.store.flows import END, PAGE, START, FlowHead, FlowNode, FlowState, ReadyStep, ResultPage, Taken
+from fogactors.store.flows import END, PAGE, START, FlowHead, FlowNode, FlowState, FlowWork, ReadyStep, ResultPage
 
 pytestmark = pytest.mark.asyncio
 
@@ -72,7 +72,7 @@ async def test_unconfirmed_steps_are_taken_again_after_their_lease(store, harnes
     await store.flows.confirm(ID, [1])
     await store.record(result(2))
     await harness.advance(0.1)
-    assert await store.flows.take(ID, 1, 0.05) == Taken((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
+    assert await store.flows.take(ID, 1, 0.05) == FlowWork((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
     await harness.advance(0.1)
     assert await store.flows.due(10) == [ID]
 
@@ -90,7 +90,7 @@ async def test_the_first_failure_or_cancellation_ends_the_flow(store, number):
     await store.flows.add(HEAD, joined(), 60)
     await store.cancel(result(number, "cancelled"))
     await store.record(result(2, "failed"))
-    assert await store.flows.take(ID, 10, 60) == Taken(has_ended=True)
+    assert await store.flows.take(ID, 10, 60) == FlowWork(has_ended=True)
     assert await store.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number)
     assert await store.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")])
     assert await states(store) == ["cancelled", "failed", "cancelled"]
@@ -125,7 +125,7 @@ async def test_a_flow_and_its_results_expire_only_after_it_is_closed(store, harn
     assert await store.flows.results(ID, 1, 0) == ResultPage([result(1, "failed")])
     await store.flows.close(ID, 0.05)
     await store.record(result(2))
-    assert (await store.flows.due(10), await store.flows.take(ID, 10, 60)) == ([], Taken())
+    assert (await store.flows.due(10), await store.flows.take(ID, 10, 60)) == ([], FlowWork())
     await harness.advance(0.1)
     assert await store.record(result(3)) == "recorded"
     assert not await store.flows.add(HEAD, [step(4)], 60)
@@ -155,7 +155,7 @@ async def test_the_journal_keeps_a_flow_until_it_expires(tmp_path):
         await store.record(result(2))
     async with Journal.open(tmp_path) as journal:
         store = restored(journal)
-        assert await store.flows.take(ID, 10, 60) == Taken((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
+        assert await store.flows.take(ID, 10, 60) == FlowWork((ReadyStep(3, TASK, is_repeat=True),), in_flight=2)
         await store.record_new([result(1), result(3)])
         assert await take(store) == [4]
         await store.record(result(4))

@@ -3,7 +3,7 @@
 import anyio
 import pytest
 
-from fogactors.store.limits import PASS_AFTER_S, PASS_AGAIN_S, Permit
+from fogactors.store.limits import SKIP_AFTER_S, SKIP_NEXT_S, Permit
 
 pytestmark = pytest.mark.asyncio
 
@@ -19,7 +19,7 @@ async def test_clients_share_the_permits_of_a_key(store, other):
     assert await other.limits.acquire(permit("b", at_once=2)) is None
     wait = await store.limits.acquire(permit("c", at_once=2))
     assert wait.position == 0
-    assert wait.again_s == pytest.approx(60, abs=10)
+    assert wait.retry_after_s == pytest.approx(60, abs=10)
     assert await store.limits.acquire(permit("d", key="another")) is None
 
 
@@ -47,11 +47,11 @@ async def test_an_absent_ticket_is_passed_and_is_first_when_it_returns(store, ha
     for ticket in "abcd":
         await store.limits.acquire(permit(ticket))
     await store.limits.release(permit("a"), 0.0)
-    await harness.advance(PASS_AFTER_S + 0.01)
+    await harness.advance(SKIP_AFTER_S + 0.01)
     assert await store.limits.acquire(permit("c")) is None
     assert [(await store.limits.acquire(permit(ticket))).position for ticket in "dbd"] == [0, 0, 1]
     await store.limits.release(permit("c"), 0.0)
-    await harness.advance(PASS_AGAIN_S + 0.01)  # the second time it is passed sooner
+    await harness.advance(SKIP_NEXT_S + 0.01)  # the second time it is passed sooner
     assert await store.limits.acquire(permit("d")) is None
 
 
@@ -88,7 +88,7 @@ async def test_starts_are_an_interval_apart_also_after_a_pause(store, harness):
     await harness.advance(0.4)
     assert await store.limits.acquire(permit("b", at_once=0, interval_s=100)) is None
     wait = await store.limits.acquire(permit("c", at_once=0, interval_s=100))
-    assert wait.again_s == wait.rate_s == pytest.approx(100, abs=10)
+    assert wait.retry_after_s == wait.rate_s == pytest.approx(100, abs=10)
 
 
 async def test_waiting_tasks_learn_the_mean_run_time(store):

@@ -11,7 +11,7 @@ import redis
 
 from fogactors.messages import TaskResult
 from fogactors.store import Claim, Keyspace, Store, local_store
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.store.export import copy_plan
 from fogactors.wire.access import User, redis_rules
 from tests.store.test_contract_schedules import stored
@@ -30,7 +30,7 @@ def raw(server):
 async def target(server, raw) -> AsyncIterator[Store]:
     user = User("app", ("task-worker", "task-submitter"), password="secret")
     raw.execute_command("ACL SETUSER", user.name, *redis_rules(user).split())
-    store = make_store(server.url_for(user.name, user.password), "test")
+    store = create_store(server.url_for(user.name, user.password), "test")
     yield store
     await store.close()
 

@@ -249,12 +249,12 @@ class World:
                 if role == "tier-executor":
                     crash_tasks.here = crash_tasks.Here(process.point, self._began)
 
-                def make_bus(name: str, process: Mortal = process, names: list[str] = names) -> Any:
+                def create_bus(name: str, process: Mortal = process, names: list[str] = names) -> Any:
                     names.append(name)
                     return process.bus(name, MemoryBus(self.broker, name=name, max_body=MAX_BODY))
 
                 store = process.store(Partitioned(local_store(self.store), self))  # type: ignore[arg-type]
-                context = context_of(store, make_bus, now=self.now, dlq=self.dlq)
+                context = context_of(store, create_bus, now=self.now, dlq=self.dlq)
                 await self._live(role, context)
 
     async def _live(self, role: str, context: RoleContext) -> None:
@@ -283,7 +283,9 @@ def topology() -> Topology:
     return replace(whole, queues=tuple(map(limited, whole.queues)))
 
 
-def context_of(store: Any, make_bus: Callable[[str], Any], *, now: Callable[[], datetime], **more: Any) -> RoleContext:
+def context_of(
+    store: Any, create_bus: Callable[[str], Any], *, now: Callable[[], datetime], **more: Any
+) -> RoleContext:
     """Return the context of a process that runs `crash_tasks` in the tier `light`."""
     settings: dict[str, Any] = {"drain_s": 1.0, "now": now}
     return RoleContext(
@@ -291,8 +293,8 @@ def context_of(store: Any, make_bus: Callable[[str], Any], *, now: Callable[[], 
         tiers=TIERS,
         registry=crash_tasks.registry,
         store=store,
-        make_bus=make_bus,
-        make_pool=ProcessPool,
+        create_bus=create_bus,
+        create_pool=ProcessPool,
         executor=lambda tier: ExecutorConfig(node="node", tier=tier, unknown_for_s=2.0, **settings),
         now=now,
         **more,

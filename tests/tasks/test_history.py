@@ -111,7 +111,7 @@ async def test_the_reaper_sets_the_limits():
 
 async def test_the_reaper_records_the_end_of_a_task_that_the_broker_gave_up():
     async with Program.start(Settings(), ("dlq-reaper",), is_shared=True) as program:
-        bus = program.context.make_bus("test")
+        bus = program.context.create_bus("test")
         await bus.open()
         await bus.publish(DLX, "task.failed", Message(message(fog_tasks.add), type="task"))
         await eventually(

@@ -12,7 +12,7 @@ import httpx2
 from playwright.async_api import async_playwright, expect
 
 from fogactors.config.settings import Settings
-from fogactors.runtime.connect import make_submitter
+from fogactors.runtime.connect import create_submitter
 from tests.integration.fog import DEADLINE_S, connected, open_store
 from tests.integration.page import free_port
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -51,7 +51,7 @@ async def shopping(services):
     async with (
         open_store(services) as store,
         connected(services) as bus,
-        make_submitter(Settings(), bus, store, shop.name) as submitter,
+        create_submitter(Settings(), bus, store, shop.name) as submitter,
     ):
         yield submitter
 

@@ -238,14 +238,14 @@ class DLQIndexer(Actor[Step]):
 
         Raises `StoreError`. Letters that it does not reach in time are left to the next sweep.
         """
-        now, letters = self._now(), self._store.dlq
-        await self._call_store(letters.sweep(now - timedelta(seconds=self._dlq.retention_s)))
+        now, index = self._now(), self._store.dlq
+        await self._call_store(index.sweep(now - timedelta(seconds=self._dlq.retention_s)))
         if not any(policy.retention_s for policy in self._dlq.policies.values()):
             return
         with anyio.move_on_after(SWEEP_TIMEOUT_S), suppress(BusError):
             updates = [
                 DeadLetterUpdate(id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker)
-                async for batch in letters.scan()
+                async for batch in index.scan()
                 for entry in batch
                 if self._dlq.policy(entry.reason).purges(entry, now)
             ]

@@ -338,7 +338,7 @@ class HistoryKeeper(Actor[None]):
 
 
 def tree(context: RoleContext) -> SupervisorSpec:
-    bus = context.make_bus("dlq-reaper")
+    bus = context.create_bus("dlq-reaper")
     config, writer = context.history, HistoryWriter(context.store, f"{context.node}/dlq-reaper")
     keeper = (ChildSpec(id="history", factory=lambda: HistoryKeeper(context, config, writer)),) if config else ()
     reaper = ChildSpec(id="reaper", factory=lambda: DLQReaper(context, bus, config and writer))

@@ -176,7 +176,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
         return ()
     helped = (smaller.name for tier in tiers for smaller in context.tiers.smaller_than(tier))
     totals = Totals(dict.fromkeys((*tiers, *helped)))
-    bus, clock = context.make_bus("metrics"), context.store.clock
+    bus, clock = context.create_bus("metrics"), context.store.clock
     role = names[0] if len(names) == 1 else ALL_ROLES
     # The reaper's user may inspect them; an executor's may not.
     queues = (DLQ, RESULTS_PENDING) if "dlq-reaper" in names else ()

@@ -94,7 +94,7 @@ def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
         return ()
     reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s)
     endpoint = ChildSpec(id="endpoint", factory=lambda: MetricsEndpoint(reports, serve))
-    bus = context.make_bus(NAME)
+    bus = context.create_bus(NAME)
     sink = ChildSpec(id="sink", factory=lambda: MetricsSink(bus, reports))
     return (
         SupervisorSpec(id="metrics-endpoint", exceeded="pause", backoff=context.backoff, children=(endpoint,)),

@@ -72,7 +72,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
 def tree(context: RoleContext, state: SentinelState | None = None) -> SupervisorSpec:
     """Return the sentinel's tree. The server's keeper is the first child and stops last, the stopper stops first."""
     state = state or state_of(context)
-    config, bus = state.config, context.make_bus(ROLE)
+    config, bus = state.config, context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)
     bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=lambda: Announcer(state, bus)))
     beats = replace(context, broker_node=lambda: state.node if state.has_started and state.server.running else "")

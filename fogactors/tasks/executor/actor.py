@@ -78,7 +78,7 @@ from fogactors.tasks.requests import (
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import TaskSlot, current
-from fogactors.tasks.steps import StepStore, current_store
+from fogactors.tasks.steps import StepClient, current_store
 from fogactors.tasks.task import Limit, Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
@@ -114,7 +114,7 @@ class TierExecutor(Actor[Any]):
         store: Store,
         registry: Registry,
         tiers: Tiers,
-        make_pool: Callable[[], ProcessPool],
+        create_pool: Callable[[], ProcessPool],
         pause_state: PauseState | None = None,
         memory: MemoryBudget | None = None,
     ) -> None:
@@ -126,7 +126,7 @@ class TierExecutor(Actor[Any]):
         self._tiers = tiers
         self._tier = tiers.get(config.tier)
         self._admission = Admission(registry, tiers, config)
-        self._make_pool = make_pool
+        self._create_pool = create_pool
         self._queue = RunQueue(tiers, config.tier, config.guarantee_every, self._memory)
         self._free_since: float | None = None
         self._draining = False
@@ -151,11 +151,11 @@ class TierExecutor(Actor[Any]):
     async def on_start(self) -> None:
         config, now, emit = self._config, self.ctx.now, self.ctx.emit
         routes = config.routes or TaskRoutes(self._tiers.names)
-        self._steps = StepStore(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
+        self._steps = StepClient(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
         current_store.set(self._steps)  # before `Jobs` copies the context
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
-        self._pool = self._make_pool()
+        self._pool = self._create_pool()
         self._threads = ThreadPool()
         self._attempt = Attempt(
             self._pool,

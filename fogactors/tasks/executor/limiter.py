@@ -26,7 +26,7 @@ import anyio
 from fogactors.errors import StoreError, TaskArgumentError
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker, within
-from fogactors.store.limits import PASS_AGAIN_S, SMOOTHING, Permit, PermitWait
+from fogactors.store.limits import SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
 from fogactors.tasks.events import LimitsUnavailable, PermitLost
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import HeldTask, event_fields
@@ -152,7 +152,7 @@ class Limiter:
                     self._keep(held, permit, asked, finished), context=Context()
                 )
             return None
-        request.retry_at = min(request.retry_at, self._loop.time() + wait.again_s)
+        request.retry_at = min(request.retry_at, self._loop.time() + wait.retry_after_s)
         if len(self._requests) <= MAX_WAITING:
             return delay_for(permit, wait)
         return delay_for(permit, wait) or (AHEAD_S if wait.position else MIN_STEP_S)
@@ -219,7 +219,7 @@ class Limiter:
     def _call(self, waiting: _Waiting, ticket: str) -> None:
         """Wake a ticket, and earlier ones, which are missing from the store's list."""
         first = waiting.requests[0]
-        first.retry_at = min(first.retry_at, self._loop.time() + PASS_AGAIN_S)  # the ticket may not come
+        first.retry_at = min(first.retry_at, self._loop.time() + SKIP_NEXT_S)  # the ticket may not come
         self._set_timer(waiting)
         for request in waiting.requests:
             if request.permit.ticket > ticket:

@@ -49,7 +49,7 @@ class TimingOptions(TypedDict, total=False):
     missed_max: int
 
 
-def make_timing(cron: str, options: TimingOptions) -> Timing:
+def create_timing(cron: str, options: TimingOptions) -> Timing:
     """Return the timing that a cron line or an interval describes. Raises `ScheduleError` if it is invalid."""
     given: dict[str, Any] = dict(options)
     if unknown := given.keys() - TimingOptions.__optional_keys__:

@@ -9,7 +9,7 @@ from fogactors.bus import MemoryBroker
 from fogactors.bus.embedded.server import serve as serve_broker
 from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable
 from fogactors.store import Keyspace
-from fogactors.store.connect import make_store
+from fogactors.store.connect import create_store
 from fogactors.store.embedded.protocol import HEADER, MAX_REQUEST_BYTES, StoreRequest, frame
 from fogactors.store.embedded.server import MAX_UNREAD_BYTES, serve
 
@@ -25,7 +25,7 @@ def serving(keyspace=None, port=0):
 
 @asynccontextmanager
 async def client(port, password="secret"):
-    store = make_store(f"amqp://up:{password}@127.0.0.1:{port}", "test")
+    store = create_store(f"amqp://up:{password}@127.0.0.1:{port}", "test")
     try:
         yield store
     finally:
