@@ -25,10 +25,10 @@ from fogactors.bus.embedded.registry import attended, embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.core import Backoff
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import (
     AccessRefused,
     BusUnavailable,
-    FogError,
     StoppedAtBoot,
     StoreRejected,
     StoreUnavailable,
@@ -197,23 +197,11 @@ async def wait_for_servers(settings: Settings, required: Topology, stop: anyio.E
         TopologyMismatch: A queue or exchange has another type, or is missing after `[bus] setup_wait_s`.
         StoppedAtBoot: `stop` was set.
     """
-    stop, failure = stop or anyio.Event(), None
-
-    async def cancel_on_stop() -> None:
-        await stop.wait()
-        waiting.cancel_scope.cancel()
-
-    async with anyio.create_task_group() as waiting:
-        waiting.start_soon(cancel_on_stop)
-        try:
-            await _poll_servers(settings, required)
-        except FogError as error:
-            failure = error  # Raising it here would wrap it in an ExceptionGroup.
-        waiting.cancel_scope.cancel()
+    stop = stop or anyio.Event()
+    async with move_on_when(stop.wait):
+        await _poll_servers(settings, required)
     if stop.is_set():
         raise StoppedAtBoot
-    if failure is not None:
-        raise failure
 
 
 async def _poll_servers(settings: Settings, required: Topology) -> None:

@@ -15,6 +15,7 @@ import anyio
 from fogactors.config.load import override
 from fogactors.config.settings import Settings
 from fogactors.core import Actor, Backoff, ChildSpec, StopRequested, SupervisorSpec
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import FogError
 
 _PR_SET_PDEATHSIG: Final = 1
@@ -39,15 +40,8 @@ class CommandActor(Actor[Any]):
             command, stdin=DEVNULL, stdout=None, stderr=None, env=self._env, start_new_session=True
         )
         try:
-            async with anyio.create_task_group() as tasks:
-
-                async def watch() -> None:
-                    await process.wait()
-                    tasks.cancel_scope.cancel()
-
-                tasks.start_soon(watch)
-                await self.ctx.wait_stop()
-                tasks.cancel_scope.cancel()
+            async with move_on_when(self.ctx.wait_stop):
+                await process.wait()
             if process.returncode is None:
                 process.terminate()
                 with anyio.move_on_after(self._shutdown_s):

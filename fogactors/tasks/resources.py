@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
 from fogactors.calls import read_signature
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import ConfigError, StoppedAtBoot
 
 if TYPE_CHECKING:
@@ -151,23 +152,9 @@ async def opened(
         finally:
             closed.set()
 
-    failure: Exception | None = None
     async with OwnedTaskGroup("resources") as tasks:
-        async with anyio.create_task_group() as waiting:
-
-            async def watch(stop: anyio.Event) -> None:
-                await stop.wait()
-                waiting.cancel_scope.cancel()
-
-            if stop is not None:
-                waiting.start_soon(watch, stop)
-            try:
-                await tasks.start(hold)
-            except Exception as error:  # the task group would wrap it in an ExceptionGroup
-                failure = error
-            waiting.cancel_scope.cancel()
-        if failure is not None:
-            raise failure
+        async with move_on_when(stop.wait if stop else anyio.sleep_forever):
+            await tasks.start(hold)
         if closed.is_set():
             raise StoppedAtBoot("stopped while it waited for its resources")
         try:

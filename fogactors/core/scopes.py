@@ -1,0 +1,39 @@
+"""Context managers that run a coroutine alongside a block."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+
+import anyio
+
+
+@asynccontextmanager
+async def background(*functions: Callable[[], Coroutine[object, None, object]]) -> AsyncGenerator[None]:
+    """Run coroutine functions until the block exits, then cancel them.
+
+    A failing function cancels the block. Unlike in a task group, a single error is not wrapped in an `ExceptionGroup`.
+    """
+    try:
+        async with anyio.create_task_group() as tasks:
+            for function in functions:
+                tasks.start_soon(function)
+            yield
+            tasks.cancel_scope.cancel()
+        return
+    except BaseExceptionGroup as group:
+        error = group.exceptions[0] if len(group.exceptions) == 1 else group
+    raise error  # Raising it in the handler would replace its context with the group.
+
+
+@asynccontextmanager
+async def move_on_when(wait: Callable[[], Awaitable[object]]) -> AsyncGenerator[None]:
+    """Cancel the block when `wait` returns, and continue after it, like `anyio.move_on_after`."""
+
+    async def watch() -> None:
+        await wait()
+        scope.cancel()
+
+    with anyio.CancelScope() as scope:
+        async with background(watch):
+            yield
