@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])
-async def test_it_ends_a_process_but_no_broker(monkeypatch, capsys, roles, ends):
+async def test_it_ends_a_process_but_no_broker(monkeypatch, caplog, roles, ends):
     @asynccontextmanager
     async def start(settings, roles, *, events, stop, request_stop, **_):
         events.emit(ChildStuck(path="fogactors/it", at=1.0, waited_s=2.0))
@@ -31,4 +31,4 @@ async def test_it_ends_a_process_but_no_broker(monkeypatch, capsys, roles, ends)
     code = await serve._serve(Settings(), roles, None, roles[-1], show=False)
 
     assert code == (EXIT_STUCK if ends else 0)
-    assert "fogactors/it" in capsys.readouterr().err
+    assert "fogactors/it" in caplog.text
