@@ -21,10 +21,10 @@ from fogactors.bus.embedded.server import serve
 from fogactors.bus.embedded.server.messages import read_message
 from fogactors.errors import AccessRefused, BusUnavailable, MessageTooLarge, QueueMissing, TopologyMismatch
 from fogactors.wire import Exchange, Topology
+from tests.bus.amqp.support import quiet, through
 from tests.services import service_url
 from tests.support.proxy import TcpProxy
 
-from .amqp_support import quiet, through
 from .support import eventually, work
 
 pytestmark = pytest.mark.asyncio

@@ -322,7 +322,7 @@ async def test_a_paused_executor_stops_subscribing(bus):
         "medium",
         prefetch=3,
         deliver=lambda *_: None,
-        tell=lambda _: None,
+        post=lambda _: None,
         wanted=lambda: wanted[0],
     )
     bus.made = anyio.Event()
