@@ -23,9 +23,10 @@ from fogactors.errors import AccessRefused, BusUnavailable, MessageTooLarge, Que
 from fogactors.wire import Exchange, Topology
 from tests.bus.amqp.support import quiet, through
 from tests.services import service_url
+from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
-from .support import eventually, work
+from .support import work
 
 pytestmark = pytest.mark.asyncio
 on_both = pytest.mark.parametrize("kind", ["up", pytest.param("rabbitmq", marks=pytest.mark.services)])
