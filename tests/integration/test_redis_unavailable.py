@@ -257,7 +257,7 @@ async def test_a_permission_that_is_taken_away_is_no_task_s_fault(fog):
             admin.execute_command("ACL", "SETUSER", name, "-@write", "-@scripting")
             submit = fog.start_submit("add", "a=1")
             told = await executor.line("ResultStoreUnavailable")
-            assert told == Mentions("Redis", "password")
+            assert told == Mentions("no permissions")
             admin.execute_command("ACL", "SETUSER", name, *everything)
             assert (await submit.wait()).out == "2\n"
             assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]

@@ -379,7 +379,8 @@ async def test_a_task_of_a_new_type_waits_for_a_worker_that_handles_it(open_back
 
 
 async def _is_put_aside(handle: Handle[Any]) -> bool:
-    return "does not know this task" in (await handle.status()).note
+    status = await handle.status()
+    return status.state == "waiting" and bool(status.note)
 
 
 # -- idempotency

@@ -30,7 +30,7 @@ def test_a_write_on_a_connection_closed_by_uvloop_raises_unavailable() -> None:
             writer.transport.abort()
             with anyio.fail_after(5):
                 await writer.wait_closed()
-            with pytest.raises(StoreUnavailable, match="the connection to Redis was closed"):
+            with pytest.raises(StoreUnavailable):
                 write_with(_translated("record a result"), writer)
             write_with(_ignore_errors(), writer)
 

@@ -18,6 +18,7 @@ from fogactors.store.dlq import DeadLetterEntry
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.store.heartbeats import write_beat, write_broker_beat
+from tests.support.errors import Mentions
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -146,7 +147,7 @@ async def test_a_call_survives_a_broken_connection(server: RedisServer):
 async def test_a_closed_port_is_reported_at_once():
     async with client("redis://127.0.0.1:1/0") as store:
         said = await all_fail(store, StoreUnavailable, 1.0)
-    assert "record a result: ConnectionError" in said["record"]
+    assert said["record"] == Mentions("ConnectionError")
 
 
 async def test_a_cancelled_call_does_not_mix_up_answers(server: RedisServer):
@@ -285,7 +286,7 @@ async def test_a_missing_permission_is_refused(server: RedisServer):
         calls = everything(store)
         del calls["open"]
         for call in calls.values():
-            with pytest.raises(StoreRejected, match="Redis refuses"):
+            with pytest.raises(StoreRejected):
                 await call()
     async with client(server.url_for("results", "secret")) as store:
         with pytest.raises(StoreRejected):

@@ -10,7 +10,7 @@ from fogactors.errors import TaskFailed
 from fogactors.tasks.events import TaskDeadLettered, TaskUnknown
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually, fog
-from tests.support.errors import raises
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -50,4 +50,4 @@ async def test_the_status_of_an_unknown_task_says_that_it_is_offered_again():
         await eventually(lambda: system.ready("retry.1") == 1, "put aside")
         found = await system.submitter.where(handle.id)
         assert (found.state, found.name) == ("waiting", "mistyped")
-        assert "does not know this task" in found.note
+        assert found.note == Mentions("1 s")

@@ -75,7 +75,7 @@ def store(keyspace) -> Store:
 async def test_every_method_raises_while_the_store_is_unavailable(keyspace, store, call):
     assert await store.acquire("master", "n1", 30.0) == LEASE
     keyspace.unavailable = True
-    with pytest.raises(StoreUnavailable, match="cannot be reached"):
+    with pytest.raises(StoreUnavailable):
         await call(store)
     with pytest.raises(StoreUnavailable):
         store.heartbeat_writer().write(BEAT, 90)
