@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import heapq
 import math
+import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 
@@ -132,7 +133,7 @@ class Database:
         if expires is not None:
             self._schedule(key, expires)
         if journal := self._journal_for(key):
-            journal.put("string", key.decode("latin-1"), value, expires)
+            journal.put("string", key.decode("latin-1"), value, expires and self._system_time(expires))
 
     def put(self, kind: Kind, key: bytes, field: bytes, value: Any) -> int:
         """Set a field of a collection. Return 1 if the field is new, otherwise 0."""
@@ -188,7 +189,11 @@ class Database:
             return
         self._schedule(key, at)
         if journal := self._journal_for(key):
-            journal.put("expiry", key.decode("latin-1"), repr(at).encode())
+            journal.put("expiry", key.decode("latin-1"), repr(self._system_time(at)).encode())
+
+    def _system_time(self, at: float) -> float:
+        """Convert a time for the next process. `now` ignores a suspend or a change of the system clock."""
+        return at - self.now + time.time()
 
     def _schedule(self, key: bytes, at: float) -> None:
         self.expiries[key] = at

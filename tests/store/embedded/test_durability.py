@@ -111,3 +111,13 @@ async def test_saved_history_is_not_kept_in_memory(tmp_path):
         await store.history.append(b"chunk")
         assert not keyspace.database._unsaved_chunks
         assert [chunk for _, chunk in (await store.history.read(0)).chunks] == [b"chunk"]
+
+
+async def test_keys_written_after_a_clock_step_survive_a_restart(tmp_path, monkeypatch):
+    async with opened(tmp_path) as (_, store):
+        tomorrow = time.time() + 86_400
+        monkeypatch.setattr(time, "time", lambda: tomorrow)
+        await store.record(RESULT)
+        await store.steps.put("task", "charge", "1", 600)
+    async with opened(tmp_path) as (_, store):
+        assert (await store.result("me-1"), await store.steps.get("task", "charge")) == (RESULT, "1")
