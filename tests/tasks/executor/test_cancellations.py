@@ -33,10 +33,10 @@ class Recorded:
     """A store with these cancellations."""
 
     def __init__(self, found):
-        self.found, self.away, self.refused = found, False, 0
+        self.found, self.unavailable, self.refused = found, False, 0
 
     async def cancelled(self):
-        if self.away:
+        if self.unavailable:
             self.refused += 1
             raise StoreUnavailable("away")
         return dict(self.found)
