@@ -243,6 +243,7 @@ GENERIC = ["DEL key key", "PEXPIRE key ms", "SET other text", "SLEEP"]
 TEMPLATES = [
     ["SET key text", "SET key text condition PX ms", "SET key text EX count", "SET key integer KEEPTTL", "GET key",
      "MGET key key", "INCR key", "EXISTS key key", "PTTL key", "TTL key", "UNLINK key", "SADD key text"],
+    ["SET key integer PX 5000", "INCR key", "PTTL key"],
     ["HSET key text text text integer", "HSETNX key text text", "HINCRBY key text integer", "HDEL key text text",
      "HGET key text", "HMGET key text text", "HGETALL key", "HEXISTS key text", "HLEN key"],
     ["SADD key text text", "SREM key text text", "SMEMBERS key", "SISMEMBER key text", "SCARD key", "TYPE key",
