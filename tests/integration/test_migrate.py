@@ -50,8 +50,12 @@ class Up:
         self.broker, self.store, self.services = broker, Keyspace(), services
         self.bus, self.store_client = MemoryBus(broker), local_store(self.store)
 
-    async def move(self, part: Literal["store", "queues", "letters"], **options) -> MigrationProgress:
-        step = MigrationStep(part=part, to=self.services.amqp_url, store=self.services.redis_url, **options)
+    async def move(
+        self, part: Literal["store", "queues", "letters"], duration_s: float = 60, **options
+    ) -> MigrationProgress:
+        step = MigrationStep(
+            part=part, to=self.services.amqp_url, store=self.services.redis_url, duration_s=duration_s, **options
+        )
         return await run_step(Settings(), self.broker, self.store, step)
 
 
