@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import count
@@ -19,7 +19,7 @@ from fogactors.bus.embedded.faults import Faults
 from fogactors.bus.embedded.idle import IdleSkipper
 from fogactors.bus.embedded.log import QueueLog
 from fogactors.bus.embedded.queue import MemoryQueue, PendingDeadLetter, Pump, is_cycle
-from fogactors.bus.embedded.routing import HeadersRouter, Router
+from fogactors.bus.embedded.routing import Router
 from fogactors.bus.embedded.stream import MemoryStream
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import Timers
@@ -149,7 +149,7 @@ class MemoryBroker:
         self.declare(Topology(tuple(exchanges), tuple(queues), families=topology.families))
         for binding in topology.bindings:
             if binding.exchange in self._exchanges and self._has_target(binding):  # both are in this version, too
-                self._exchanges[binding.exchange].part(binding).bind(binding.key, binding.queue)
+                self._exchanges[binding.exchange].bind(binding)
         self._log = log
         for queue in self._queues.values():
             queue.log = self._log_for(queue)
@@ -203,8 +203,7 @@ class MemoryBroker:
         for exchange in topology.exchanges:
             existing = self._exchanges.get(exchange.name)
             if existing is None:
-                kind = HeadersRouter if exchange.type == "headers" else Router
-                existing = self._exchanges[exchange.name] = kind(exchange, auto_delete=auto_delete)
+                existing = self._exchanges[exchange.name] = Router(exchange, auto_delete=auto_delete)
             if existing.type != exchange.type:
                 raise TopologyMismatch(f"exchange {exchange.name!r} is {existing.type}, not {exchange.type}")
         self._families += [each for each in topology.families if each not in self._families]
@@ -219,7 +218,7 @@ class MemoryBroker:
         for binding in topology.bindings:
             if not self._has_target(binding):
                 raise TopologyMismatch(f"there is no queue {binding.queue!r} to bind to {binding.exchange!r}")
-            self._exchange(binding.exchange).part(binding).bind(binding.key, binding.queue)
+            self._exchange(binding.exchange).bind(binding)
         if self._log is not None and not auto_delete:
             self._log.declared(new)
 
@@ -228,7 +227,7 @@ class MemoryBroker:
 
         def is_new(each: Binding) -> bool:
             routes = self._exchanges.get(each.exchange)
-            if routes is not None and (routes.auto_delete or routes.part(each).bound(each.key, each.queue)):
+            if routes is not None and (routes.auto_delete or each in routes.bindings):
                 return False
             exchange, queue = self._exchanges.get(each.queue), self._queues.get(each.queue)
             if each.to_exchange:
@@ -248,33 +247,25 @@ class MemoryBroker:
         lines += [f"queue {each.name!r}" for each in topology.queues if each.name not in self._queues]
         for each in topology.bindings:
             routes = self._exchanges.get(each.exchange)
-            if routes is None or not routes.bound(each.key, each.queue):
+            if routes is None or each not in routes.bindings:
                 lines.append(f"binding of {each.queue!r} to {each.exchange!r} by {each.key!r}")
         return [f"{line} is missing" for line in lines]
 
     def topology(self) -> Topology:
         """Return the exchanges, queues and bindings that outlive their connections."""
-        queues = {name: Queue(name, each.type) for name, each in self._queues.items() if not each.is_transient}
-        exchanges = {name: routes for name, routes in self._exchanges.items() if not routes.auto_delete}
-        bindings = [Binding(name, key, queue) for name, routes in exchanges.items() for key, queue in routes.bindings]
-        exchange_routes = [
-            (name, routes.exchange_routes.bindings)
-            for name, routes in exchanges.items()
-            if routes.exchange_routes is not None
-        ]
         return Topology(
-            tuple(Exchange(name, routes.type) for name, routes in exchanges.items()),
-            tuple(queues.values()),
-            (
-                *(each for each in bindings if each.queue in queues),
-                *(
-                    Binding(name, key, to, True)
-                    for name, pairs in exchange_routes
-                    for key, to in pairs
-                    if to in exchanges
-                ),
-            ),
+            tuple(Exchange(name, each.type) for name, each in self._exchanges.items() if not each.auto_delete),
+            tuple(Queue(name, each.type) for name, each in self._queues.items() if not each.is_transient),
+            tuple(filter(self._is_durable, self._bindings())),
         )
+
+    def _bindings(self) -> list[Binding]:
+        return [each for routes in self._exchanges.values() for each in routes.bindings]
+
+    def _is_durable(self, binding: Binding) -> bool:
+        target = binding.queue
+        is_transient = self._exchanges[target].auto_delete if binding.to_exchange else self._queues[target].is_transient
+        return not (is_transient or self._exchanges[binding.exchange].auto_delete)
 
     def depths(self) -> dict[str, QueueDepth]:
         """Return the depths of all queues and streams by name. Fast enough for a live display."""
@@ -320,27 +311,24 @@ class MemoryBroker:
         """Delete an exchange with its bindings, if it exists."""
         routes = self._exchanges.pop(name, None)
         if routes is not None:
-            for key, queue in routes.bindings:
-                self._forget(Binding(name, key, queue))
-            for key, exchange in routes.exchange_routes.bindings if routes.exchange_routes else ():
-                self._forget(Binding(name, key, exchange, to_exchange=True))
+            for binding in routes.bindings:
+                self._forget(binding)
             self._unbind_all(name, to_exchange=True)
             self._forget(Exchange(name, routes.type))
 
     def unbind(self, binding: Binding) -> None:
         """Remove a binding, if it exists."""
-        if (routes := self._exchanges.get(binding.exchange)) is not None:
-            existed = routes.part(binding).unbind(binding.key, binding.queue)
+        if (routes := self._exchanges.get(binding.exchange)) is not None and binding in routes.bindings:
+            routes.unbind(binding)
             self._forget(binding)
-            if existed and routes.auto_delete and not routes.is_bound:
+            if routes.auto_delete and not routes.bindings:
                 self.delete_exchange(binding.exchange)
 
     def _unbind_all(self, target: str, *, to_exchange: bool) -> None:
         """Remove all bindings to a queue or an exchange."""
-        for exchange, routes in tuple(self._exchanges.items()):
-            part = routes.exchange_routes if to_exchange else routes
-            for key in part.keys_of(target) if part else ():
-                self.unbind(Binding(exchange, key, target, to_exchange))
+        for binding in self._bindings():
+            if binding.queue == target and binding.to_exchange == to_exchange:
+                self.unbind(binding)
 
     def _forget(self, part: Exchange | Queue | Binding) -> None:
         if self._log is not None:
@@ -487,15 +475,15 @@ class MemoryBroker:
     ) -> str:
         """Create a queue for this connection only, and return its name. An empty name lets the broker choose one."""
         name = name or f"amq.gen-{next(self._ids)}"
-        routes = [(self._exchange(exchange), key) for exchange, key in bindings]
+        routes = [(self._exchange(exchange), Binding(exchange, key, name)) for exchange, key in bindings]
         existing = self._queues.get(name)
         if existing is None:
             self._queues[name] = self._create_queue(Queue(name, policy=policy or Policy()), owner=connection)
             connection.exclusive.append(name)
         elif name not in connection.exclusive:
             raise AccessRefused(f"queue {name!r} belongs to another connection")
-        for each, key in routes:
-            each.bind(key, name)
+        for each, binding in routes:
+            each.bind(binding)
         return name
 
     def queue(self, name: str, connection: MemoryConnection | None = None) -> MemoryQueue | MemoryStream:
@@ -555,22 +543,21 @@ class MemoryBroker:
         fitting = [each for each in self._families if queue.name.startswith(each.prefix)]
         return max(fitting, key=lambda each: len(each.prefix)).policy if fitting else queue.policy
 
-    def _route(self, exchange: str, key: str, message: Message) -> tuple[str, ...] | None:
+    def _route(self, exchange: str, key: str, message: Message) -> Sequence[str] | None:
         """Return the queues for a message; `None` if there is no such exchange."""
         if not exchange:  # the default exchange: the key is the name of the queue
             return (key,) if key in self._queues else ()
         routes = self._exchanges.get(exchange)
-        if routes is None or routes.exchange_routes is None:
-            return None if routes is None else routes.route(key, message)
-        found, seen, waiting = dict[str, None](), {exchange}, [routes]
-        while waiting:
-            routes = waiting.pop()
-            found |= dict.fromkeys(routes.route(key, message))
-            exchange_routes = (
-                set(routes.exchange_routes.route(key, message)) - seen if routes.exchange_routes else set[str]()
-            )
-            seen |= exchange_routes
-            waiting += [self._exchanges[each] for each in exchange_routes]
+        if routes is None:
+            return None
+        queues, exchanges = routes.route(key, message)
+        if not exchanges:
+            return queues
+        found, reached = dict[str, None](), [exchange]
+        for name in reached:  # The list grows during the loop.
+            queues, exchanges = self._exchanges[name].route(key, message)
+            found |= dict.fromkeys(queues)
+            reached += [each for each in exchanges if each not in reached]
         return tuple(found)
 
     def _dead_letter(self, dead_letter: PendingDeadLetter) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final
 
@@ -70,69 +71,41 @@ def headers_match(key: str, headers: dict[str, Any]) -> bool:
     return any(fits) if mode.startswith("any") else all(fits)
 
 
-class Router:
-    """One exchange: its bindings, and the queues that a key leads to, each once and in the order of
-    binding. `auto_delete` deletes it with its last binding."""
+Targets = tuple[list[str], list[str]]
+"""The names of the queues and of the exchanges that receive a message."""
 
-    __slots__ = ("_bindings", "_known", "auto_delete", "exchange_routes", "is_internal", "type")
+
+class Router:
+    """An exchange and its bindings. With `auto_delete`, it is deleted with its last binding."""
 
     def __init__(self, exchange: Exchange, *, auto_delete: bool = False) -> None:
         self.type: Final = exchange.type
         self.auto_delete = auto_delete
         self.is_internal = False
         """Whether only other exchanges may send to it."""
-        self.exchange_routes: Router | None = None
-        """The bindings to other exchanges."""
-        self._bindings: dict[tuple[str, str], None] = {}
-        self._known: dict[str, tuple[str, ...]] = {}
+        self.bindings: dict[Binding, None] = {}
+        self._cache: dict[str, Targets] = {}
 
-    def part(self, binding: Binding) -> Router:
-        """Return where a binding belongs: here, or among those to exchanges."""
-        if not binding.to_exchange:
-            return self
-        if self.exchange_routes is None:
-            self.exchange_routes = type(self)(Exchange("", self.type))
-        return self.exchange_routes
+    def bind(self, binding: Binding) -> None:
+        self.bindings[binding] = None
+        self._cache.clear()
 
-    def bind(self, key: str, queue: str) -> None:
-        """Idempotent, as in AMQP."""
-        self._bindings[key, queue] = None
-        self._known.clear()
+    def unbind(self, binding: Binding) -> None:
+        del self.bindings[binding]
+        self._cache.clear()
 
-    def bound(self, key: str, queue: str) -> bool:
-        return (key, queue) in self._bindings
-
-    def unbind(self, key: str, queue: str) -> bool:
-        """Remove a binding. Return whether there was one."""
-        existed = self.bound(key, queue)
-        self._bindings.pop((key, queue), None)
-        self._known.clear()
-        return existed
-
-    @property
-    def is_bound(self) -> bool:
-        """Return whether it leads to a queue or to another exchange."""
-        return bool(self._bindings) or (self.exchange_routes is not None and self.exchange_routes.is_bound)
-
-    @property
-    def bindings(self) -> tuple[tuple[str, str], ...]:
-        """All pairs of a key and a queue."""
-        return tuple(self._bindings)
-
-    def keys_of(self, queue: str) -> list[str]:
-        """Return the keys by which a queue is bound."""
-        return [key for key, name in self._bindings if name == queue]
-
-    def route(self, key: str, message: Message) -> tuple[str, ...]:
-        """Return the names of the queues for a message."""
-        known = self._known.get(key)
-        if known is None:
-            if len(self._known) >= _CACHED_KEYS:  # keys such as `reply.<id>` never come back
-                self._known.clear()
-            known = self._known[key] = tuple(
-                dict.fromkeys(queue for pattern, queue in self._bindings if self._matches(pattern, key))
-            )
-        return known
+    def route(self, key: str, message: Message) -> Targets:
+        """Return each target of a message once, in binding order. The caller must not modify the result."""
+        targets = self._cache.get(key)
+        if targets is not None:
+            return targets
+        if self.type == "headers":
+            headers: dict[str, Any] = message.properties.get("headers", {}) if isinstance(message, WireMessage) else {}
+            return _targets(each for each in self.bindings if headers_match(each.key, headers))
+        if len(self._cache) >= _CACHED_KEYS:  # keys such as `reply.<id>` never come back
+            self._cache.clear()
+        targets = self._cache[key] = _targets(each for each in self.bindings if self._matches(each.key, key))
+        return targets
 
     def _matches(self, pattern: str, key: str) -> bool:
         match self.type:
@@ -144,11 +117,8 @@ class Router:
                 return topic_matches(pattern, key)
 
 
-class HeadersRouter(Router):
-    """An exchange that routes by the headers of a message instead of its key."""
-
-    __slots__ = ()
-
-    def route(self, key: str, message: Message) -> tuple[str, ...]:
-        headers: dict[str, Any] = message.properties.get("headers", {}) if isinstance(message, WireMessage) else {}
-        return tuple(dict.fromkeys(queue for pattern, queue in self.bindings if headers_match(pattern, headers)))
+def _targets(bindings: Iterable[Binding]) -> Targets:
+    queues, exchanges = dict[str, None](), dict[str, None]()
+    for each in bindings:
+        (exchanges if each.to_exchange else queues)[each.queue] = None
+    return list(queues), list(exchanges)

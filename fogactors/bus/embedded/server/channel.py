@@ -494,7 +494,7 @@ class ServerChannel:
         if not name or name.startswith("amq."):
             raise ProtocolError(403, f"ACCESS_REFUSED - operation not permitted on the exchange '{name}'")
         exchange = self._broker.exchange(name)
-        if method.if_unused and exchange is not None and exchange.is_bound:
+        if method.if_unused and exchange is not None and exchange.bindings:
             raise ProtocolError(406, f"PRECONDITION_FAILED - exchange '{name}' in vhost '/' in use")
         self._broker.delete_exchange(name)
         self._reply(method, commands.Exchange.DeleteOk())
