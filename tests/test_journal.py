@@ -16,6 +16,7 @@ from fogactors.journal import NAME, Journal, copy
 from fogactors.store import Keyspace, local_store
 from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
+from fogactors.wire.topology import QueueFamily
 from tests.bus.support import Inbox
 from tests.support.errors import raises
 from tests.support.polling import eventually
@@ -171,6 +172,14 @@ async def test_calls_that_an_older_version_saved_are_removed(tmp_path, monkeypat
     async with Life(tmp_path) as life:
         assert not life.journal.waiting
         assert life.broker.depths()["rpc.shop"].ready == 0
+
+
+async def test_the_policy_of_a_queue_family_survives_a_restart(tmp_path):
+    family = QueueFamily("audit.", Policy(max_length=7))
+    async with Life(tmp_path) as life:
+        await life.bus.declare(Topology(queues=(Queue("audit.all"),), families=(family,)))
+    async with Life(tmp_path) as life:
+        assert life.broker.depths()["audit.all"].max_length == 7
 
 
 async def test_a_stream_keeps_its_offsets(tmp_path):

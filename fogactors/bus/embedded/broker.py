@@ -17,7 +17,7 @@ from fogactors.bus.base import BusStats, DeliveryHandler, LostHandler, Message, 
 from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, StoredMessage
 from fogactors.bus.embedded.faults import Faults
 from fogactors.bus.embedded.idle import IdleSkipper
-from fogactors.bus.embedded.log import QueueLog
+from fogactors.bus.embedded.log import Part, QueueLog
 from fogactors.bus.embedded.queue import MemoryQueue, PendingDeadLetter, Pump, is_cycle
 from fogactors.bus.embedded.routing import Router
 from fogactors.bus.embedded.stream import MemoryStream
@@ -199,18 +199,27 @@ class MemoryBroker:
         Raises:
             TopologyMismatch: something exists with another type, or a binding names something that does not exist.
         """
-        new = self._new(topology)
+
+        def save(part: Part) -> None:
+            if self._log is not None and not auto_delete:
+                self._log.declared(part)
+
         for exchange in topology.exchanges:
             existing = self._exchanges.get(exchange.name)
             if existing is None:
-                existing = self._exchanges[exchange.name] = Router(exchange, auto_delete=auto_delete)
-            if existing.type != exchange.type:
+                self._exchanges[exchange.name] = Router(exchange, auto_delete=auto_delete)
+                save(exchange)
+            elif existing.type != exchange.type:
                 raise TopologyMismatch(f"exchange {exchange.name!r} is {existing.type}, not {exchange.type}")
-        self._families += [each for each in topology.families if each not in self._families]
+        for family in topology.families:
+            if family not in self._families:
+                self._families.append(family)
+                save(family)
         for queue in topology.queues:
             found = self._queues.get(queue.name)
             if found is None:
                 self._queues[queue.name] = self._create_queue(queue, auto_delete=auto_delete)
+                save(queue)
             elif found.type != queue.type or found.exclusive_to is not None:
                 raise TopologyMismatch(f"queue {queue.name!r} exists, but not as a {queue.type} queue")
             elif isinstance(found, MemoryQueue):
@@ -218,28 +227,10 @@ class MemoryBroker:
         for binding in topology.bindings:
             if not self._has_target(binding):
                 raise TopologyMismatch(f"there is no queue {binding.queue!r} to bind to {binding.exchange!r}")
-            self._exchange(binding.exchange).bind(binding)
-        if self._log is not None and not auto_delete:
-            self._log.declared(new)
-
-    def _new(self, topology: Topology) -> Topology:
-        """Return the part of a topology that is not here yet, and outlives its connection."""
-
-        def is_new(each: Binding) -> bool:
-            routes = self._exchanges.get(each.exchange)
-            if routes is not None and (routes.auto_delete or each in routes.bindings):
-                return False
-            exchange, queue = self._exchanges.get(each.queue), self._queues.get(each.queue)
-            if each.to_exchange:
-                return exchange is None or not exchange.auto_delete
-            return queue is None or not queue.is_transient
-
-        return Topology(
-            tuple(each for each in topology.exchanges if each.name not in self._exchanges),
-            tuple(each for each in topology.queues if each.name not in self._queues),
-            tuple(each for each in topology.bindings if is_new(each)),
-            tuple(each for each in topology.families if each not in self._families),
-        )
+            routes = self._exchange(binding.exchange)
+            if binding not in routes.bindings and self._is_durable(binding):
+                save(binding)
+            routes.bind(binding)
 
     def missing(self, topology: Topology) -> list[str]:
         """Describe what `declare` would create, one line each."""
@@ -330,7 +321,7 @@ class MemoryBroker:
             if binding.queue == target and binding.to_exchange == to_exchange:
                 self.unbind(binding)
 
-    def _forget(self, part: Exchange | Queue | Binding) -> None:
+    def _forget(self, part: Part) -> None:
         if self._log is not None:
             self._log.deleted(part)
 

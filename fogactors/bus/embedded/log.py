@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from math import inf, isfinite
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -18,6 +18,10 @@ from fogactors.journal import DEFAULT_PRIORITY, Journal, SavedMessage
 from fogactors.wire.topology import Binding, Exchange, Queue, QueueFamily, Topology
 
 T = TypeVar("T")
+Part = Exchange | Queue | Binding | QueueFamily
+
+_KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding: "binding", QueueFamily: "family"}
+"""The kinds of the journal entries. They are part of the file format."""
 
 
 class _Record(Struct, frozen=True, array_like=True):
@@ -73,23 +77,20 @@ class QueueLog:
 
     # -- for the broker
 
-    def declared(self, topology: Topology) -> None:
-        for kind, each in _parts(topology):
-            self.journal.put(kind, _key(each), msgspec.json.encode(each))
+    def declared(self, part: Part) -> None:
+        self.journal.put(_KINDS[type(part)], _key(part), msgspec.json.encode(part))
 
-    def deleted(self, part: Exchange | Queue | Binding) -> None:
-        self.journal.drop(type(part).__name__.lower(), _key(part))
+    def deleted(self, part: Part) -> None:
+        self.journal.drop(_KINDS[type(part)], _key(part))
 
     def topology(self) -> Topology:
         """Return what clients had declared."""
         saved = self.journal.entries
 
-        def read(kind: str, created: type[T]) -> tuple[T, ...]:
-            return tuple(msgspec.json.decode(value, type=created) for _, value in saved.pop(kind, {}).values())
+        def read(kind: type[T]) -> tuple[T, ...]:
+            return tuple(msgspec.json.decode(value, type=kind) for _, value in saved.pop(_KINDS[kind], {}).values())
 
-        return Topology(
-            read("exchange", Exchange), read("queue", Queue), read("binding", Binding), read("family", QueueFamily)
-        )
+        return Topology(read(Exchange), read(Queue), read(Binding), read(QueueFamily))
 
     def waiting(self) -> Iterator[tuple[str, int, deque[int]]]:
         """Yield queue, priority and ids of all saved messages that were not delivered."""
@@ -115,12 +116,7 @@ class QueueLog:
         return stored
 
 
-def _parts(topology: Topology) -> Iterator[tuple[str, Exchange | Queue | Binding | QueueFamily]]:
-    for part in (*topology.exchanges, *topology.queues, *topology.bindings, *topology.families):
-        yield type(part).__name__.lower(), part
-
-
-def _key(part: Exchange | Queue | Binding | QueueFamily) -> str:
+def _key(part: Part) -> str:
     if isinstance(part, Binding):
         key = (part.exchange, part.key, part.queue)
         return msgspec.json.encode((*key, "exchange") if part.to_exchange else key).decode()
