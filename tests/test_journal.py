@@ -39,13 +39,14 @@ class Life:
         self.broker = MemoryBroker(dead_letter_retry_s=0.05)
         self.broker.declare(self._ours)
         self.broker.keep(self.journal)
-        await self.broker.__aenter__()
+        self._running = self.broker.running()
+        await self._running.__aenter__()
         self.bus = MemoryBus(self.broker)
         await self.bus.open()
         return self
 
     async def __aexit__(self, *error: Any) -> None:
-        await self.broker.__aexit__(None, None, None)
+        await self._running.__aexit__(None, None, None)
         await self._journal.__aexit__(None, None, None)
 
     async def take(self, queue: str, count: int) -> Any:

@@ -160,7 +160,7 @@ async def test_unfinished_tls_handshakes_count_as_pending():
 @asynccontextmanager
 async def running(name):
     if name == "broker":
-        async with MemoryBroker() as broker, serve(broker, password="secret") as address:
+        async with MemoryBroker().running() as broker, serve(broker, password="secret") as address:
             yield address
         return
     create = (

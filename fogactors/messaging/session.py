@@ -23,7 +23,7 @@ import anyio
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.bus.connect import create_bus
-from fogactors.bus.embedded.registry import attended, embedded_broker
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.link import RECONNECT, link_spec
 from fogactors.core import (
     ActorSystem,
@@ -116,7 +116,7 @@ class Session:
             return
         async with AsyncExitStack() as stack:
             if broker.startswith(MEMORY):
-                await stack.enter_async_context(attended(embedded_broker(broker)))
+                await stack.enter_async_context(embedded_broker(broker).running())
             bus = create_bus(broker, name, max_body)
             await _connect(bus, timeout)
             actors = await stack.enter_async_context(ActorSystem(events=events))

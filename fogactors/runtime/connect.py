@@ -21,7 +21,7 @@ import anyio
 
 from fogactors.bus import Bus, MemoryBroker
 from fogactors.bus.connect import close_bus, create_bus
-from fogactors.bus.embedded.registry import attended, embedded_broker
+from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.core import Backoff
@@ -182,7 +182,7 @@ async def embedded_servers(
 
             await upgrade(journal, keyspace)
         broker.keep(journal)
-    async with attended(broker):
+    async with broker.running():
         yield broker, keyspace
 
 

@@ -258,7 +258,7 @@ async def fog(
         tiers=tiers,
         history=HistoryConfig(retention_s=0.0),
     )
-    async with broker, connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
+    async with broker.running(), connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:

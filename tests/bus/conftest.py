@@ -57,7 +57,7 @@ class MemoryWorld:
 
 @asynccontextmanager
 async def memory_world() -> AsyncIterator[World]:
-    async with MemoryBroker(dead_letter_retry_s=0.05) as broker, AsyncExitStack() as stack:
+    async with MemoryBroker(dead_letter_retry_s=0.05).running() as broker, AsyncExitStack() as stack:
         yield MemoryWorld(broker, stack)
 
 
@@ -145,7 +145,7 @@ class DeclaredFirst:
 @asynccontextmanager
 async def served_world() -> AsyncIterator[World]:
     async with (
-        MemoryBroker(dead_letter_retry_s=0.05) as broker,
+        MemoryBroker(dead_letter_retry_s=0.05).running() as broker,
         serve(broker, password="secret") as (host, port),
         AsyncExitStack() as stack,
     ):

@@ -109,7 +109,7 @@ def queue(policy: Policy | None = None, kind="quorum") -> Topology:
 
 @asynccontextmanager
 async def client(topology: Topology, **options):
-    async with MemoryBroker(**options) as broker:
+    async with MemoryBroker(**options).running() as broker:
         broker.declare(topology)
         bus = MemoryBus(broker)
         await bus.open()

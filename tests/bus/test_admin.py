@@ -39,7 +39,7 @@ async def broker(kind: str = "up") -> AsyncIterator[tuple[str, TcpProxy]]:
     """Provide a broker URL and the proxy that it points to."""
     async with quiet(), AsyncExitStack() as stack:
         if kind == "up":
-            embedded = await stack.enter_async_context(MemoryBroker())
+            embedded = await stack.enter_async_context(MemoryBroker().running())
             host, port = await stack.enter_async_context(serve(embedded, password=PASSWORD))
             url = f"amqp://user:{quote(PASSWORD, safe='')}@{host}:{port}"
         else:

@@ -52,7 +52,7 @@ def settings(redis: Answering, setup_wait_s: float = 0.0, cluster: ClusterConfig
 
 
 async def opened(asked: Settings, up: anyio.Event, stop: anyio.Event | None = None) -> None:
-    async with MemoryBroker() as broker:
+    async with MemoryBroker().running() as broker:
         bus = replace(asked.bus, url=register_broker(broker))
         await wait_for_servers(replace(asked, bus=bus), Topology(), stop)
     up.set()

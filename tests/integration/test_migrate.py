@@ -61,7 +61,7 @@ class Up:
 
 @asynccontextmanager
 async def running(services: Services) -> AsyncIterator[Up]:
-    async with MemoryBroker() as broker:
+    async with MemoryBroker().running() as broker:
         broker.declare(fog_topology())
         up = Up(broker, services)
         await up.bus.open()

@@ -101,7 +101,7 @@ class Desk:
 
 @asynccontextmanager
 async def desk() -> AsyncIterator[Desk]:
-    async with MemoryBroker() as broker:
+    async with MemoryBroker().running() as broker:
         broker.declare(fog_topology())
         bus = MemoryBus(broker, name="operator", max_body=3_000_000)
         await bus.open()

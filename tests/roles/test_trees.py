@@ -85,7 +85,7 @@ async def test_an_unknown_tier_is_refused(context):
 
 @pytest.mark.asyncio
 async def test_a_link_fails_with_the_reason_when_its_connection_is_lost():
-    async with MemoryBroker() as broker, ActorSystem() as system:
+    async with MemoryBroker().running() as broker, ActorSystem() as system:
         recorder = EventRecorder(system)
         bus = MemoryBus(broker, name="a")
         await system.start(replace(link_spec(bus, Backoff()), restart="temporary"))
@@ -99,7 +99,7 @@ async def test_a_link_fails_with_the_reason_when_its_connection_is_lost():
 
 @pytest.mark.asyncio
 async def test_a_link_that_cannot_connect_does_not_start():
-    async with MemoryBroker() as broker, ActorSystem() as system:
+    async with MemoryBroker().running() as broker, ActorSystem() as system:
         broker.faults.down("closed on Sundays")
         with pytest.raises(StartFailed, match="closed on Sundays"):
             await system.start(link_spec(MemoryBus(broker), Backoff()))

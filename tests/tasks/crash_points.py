@@ -183,7 +183,7 @@ class World:
     async def open(self) -> AsyncGenerator[None]:
         """Open the world with one process in each role."""
         self.store = RecordingKeyspace()
-        async with MemoryBroker() as self.broker, anyio.create_task_group() as tasks:
+        async with MemoryBroker().running() as self.broker, anyio.create_task_group() as tasks:
             self.broker.declare(topology())
             self.bus = MemoryBus(self.broker, name="operator", max_body=4 * MAX_BODY)
             await self.bus.open()

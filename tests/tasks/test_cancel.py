@@ -45,7 +45,8 @@ class alone:  # noqa: N801
     """Start a tracker, a broker and a store, without any executor."""
 
     async def __aenter__(self):
-        self.broker = await MemoryBroker().__aenter__()
+        self._running = MemoryBroker().running()
+        self.broker = await self._running.__aenter__()
         self.broker.declare(fog_topology())
         self.bus, self.store = MemoryBus(self.broker), KitKeyspace()
         await self.bus.open()
@@ -54,7 +55,7 @@ class alone:  # noqa: N801
         return self
 
     async def __aexit__(self, *error):
-        await self.broker.__aexit__(*error)
+        await self._running.__aexit__(*error)
 
     async def record(self, state, generation=0):
         result = TaskResult(

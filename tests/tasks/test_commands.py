@@ -55,7 +55,8 @@ class operator:  # noqa: N801
         self.names = names
 
     async def __aenter__(self):
-        self.broker = await MemoryBroker().__aenter__()
+        self._running = MemoryBroker().running()
+        self.broker = await self._running.__aenter__()
         self.broker.declare(fog_topology())
         self.bus = MemoryBus(self.broker, name="operator")
         await self.bus.open()
@@ -64,7 +65,7 @@ class operator:  # noqa: N801
 
     async def __aexit__(self, *error):
         await self.roles.__aexit__(*error)
-        await self.broker.__aexit__(*error)
+        await self._running.__aexit__(*error)
 
 
 def reply_queues(broker):

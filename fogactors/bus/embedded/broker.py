@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager
 from dataclasses import dataclass
 from itertools import count
-from types import TracebackType
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import anyio
-from anyio.abc import TaskGroup, TaskStatus
 
 from fogactors.bus.base import BusStats, DeliveryHandler, LostHandler, Message, QueueInfo
 from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, StoredMessage
@@ -60,14 +58,14 @@ class MemoryBroker:
     """A broker in this process that behaves like RabbitMQ 4.3, as far as the system's topology needs it.
 
     ```python
-    async with MemoryBroker() as broker:
+    async with MemoryBroker().running() as broker:
         broker.declare(fog_topology())
         bus = MemoryBus(broker)
         await bus.open()
     ```
 
     Messages are routed and delivered within the call that publishes them. Only expiry and the retries of refused dead
-    letters need the loop that runs while the broker is entered.
+    letters need the background tasks of `running`.
 
     Args:
         clock: returns seconds; by default the event loop's time.
@@ -94,44 +92,27 @@ class MemoryBroker:
         self._idle = IdleSkipper(self._queues, self._pump, self._timers, skip)
         self._connections: dict[MemoryConnection, None] = {}
         self._ids = count(1)
-        self._group: OwnedTaskGroup | None = None
         self._log: QueueLog | None = None
-        self._serve_lock = 0
-        self._running = anyio.Lock()
+        self._users = 0
+        self._loop_lock = anyio.Lock()
 
-    async def __aenter__(self) -> MemoryBroker:
-        group = OwnedTaskGroup("embedded broker")
-        tasks = await group.__aenter__()
-        self._start_loops(tasks)
-        self._group = group
-        return self
+    @asynccontextmanager
+    async def running(self) -> AsyncGenerator[Self]:
+        """Keep the broker running during a block. Blocks may overlap, and the last one closes all connections."""
+        async with OwnedTaskGroup("embedded broker") as tasks:
+            tasks.start_soon(self._run_loops)
+            self._users += 1
+            try:
+                yield self
+            finally:
+                self._users -= 1
+                if not self._users:
+                    self._drop_all("the broker has stopped")
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool | None:
-        group, self._group = self._group, None
-        if group is None:
-            raise RuntimeError("the broker was not entered")
-        self._drop_all("the broker has stopped")
-        return await group.__aexit__(kind, error, trace)
-
-    async def attend(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Run the broker until this is cancelled, as an alternative to entering it.
-
-        For a broker that several tasks share, when none of them is sure to be the last. It runs as long as one of them
-        calls this.
-        """
-        self._serve_lock += 1
-        task_status.started()
-        try:
-            async with self._running, anyio.create_task_group() as tasks:  # the others wait to take over
-                self._start_loops(tasks)
-        finally:
-            self._serve_lock -= 1
-
-    def _start_loops(self, tasks: TaskGroup) -> None:
-        tasks.start_soon(self._timers.run, name="timers of the embedded broker")
-        tasks.start_soon(self._idle.run, name="delays of the embedded broker")
+    async def _run_loops(self) -> None:
+        async with self._loop_lock, anyio.create_task_group() as tasks:  # The other users wait to take over.
+            tasks.start_soon(self._timers.run, name="timers of the embedded broker")
+            tasks.start_soon(self._idle.run, name="delays of the embedded broker")
 
     # -- for the owner of the broker
 
@@ -362,18 +343,14 @@ class MemoryBroker:
 
     # -- for `MemoryBus`
 
-    @property
-    def running(self) -> bool:
-        return self._group is not None or self._serve_lock > 0
-
     def publish_waits(self) -> AbstractContextManager[None]:
         """Return a context to enter while a publish waits for its connection or its confirm."""
         return self._idle
 
     def connect(self, name: str, stats: BusStats) -> MemoryConnection:
-        """Open a connection. Raises `BusUnavailable` while the broker is down or not entered."""
-        if not self.running:
-            raise BusUnavailable("the embedded broker does not run; open it with `async with MemoryBroker()`")
+        """Open a connection. Raises `BusUnavailable` while the broker is down or not running."""
+        if not self._users:
+            raise BusUnavailable("the embedded broker is not running; use `async with MemoryBroker().running()`")
         if self.faults.down_reason is not None:
             raise BusUnavailable(self.faults.down_reason)
         if self.faults.login_rejected is not None:

@@ -1,7 +1,7 @@
 """Failures that tests can cause in the embedded broker.
 
 ```python
-async with MemoryBroker() as broker:
+async with MemoryBroker().running() as broker:
     broker.declare(fog_topology())
     broker.faults.reject("tasks.normal")  # the next publish to this queue or exchange raises QueueFull
     broker.faults.lose_confirms()  # the next message arrives, but its publisher gets BusUnavailable

@@ -6,14 +6,11 @@ connections. `memory://` and `memory://shop` are two brokers.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from anyio.lowlevel import RunVar
 
 from fogactors.bus.embedded import MemoryBroker
-from fogactors.core.owner import OwnedTaskGroup
 from fogactors.wire.topology import Topology, fog_topology
 from fogactors.wire.url import MEMORY
 
@@ -50,11 +47,3 @@ def per_loop(holder: RunVar[dict[str, T]]) -> dict[str, T]:
     except LookupError:
         holder.set({})
         return holder.get()
-
-
-@asynccontextmanager
-async def attended(broker: MemoryBroker) -> AsyncGenerator[None]:
-    """Keep a broker running."""
-    async with OwnedTaskGroup("embedded broker") as tasks:
-        await tasks.start(broker.attend)
-        yield

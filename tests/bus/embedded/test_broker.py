@@ -225,7 +225,7 @@ async def test_a_broker_that_is_not_entered_is_unavailable():
 @pytest.mark.asyncio
 async def test_an_error_in_the_body_is_raised_unchanged():
     with pytest.raises(KeyError, match="mine"):
-        async with MemoryBroker():
+        async with MemoryBroker().running():
             raise KeyError("mine")
 
 

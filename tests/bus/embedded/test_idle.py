@@ -67,7 +67,7 @@ async def world() -> AsyncGenerator[World]:
         skips.append(seconds)
         clock.advance(seconds)
 
-    async with MemoryBroker(clock=clock.monotonic, skip=skip) as broker:
+    async with MemoryBroker(clock=clock.monotonic, skip=skip).running() as broker:
         broker.declare(TOPOLOGY)
         bus = MemoryBus(broker, name="mine")
         await bus.open()
@@ -177,7 +177,7 @@ async def test_the_expiration_of_a_message_is_not_skipped():
 
 async def test_clock_moved_ends_delays_that_are_due():
     clock = SkewedClock()
-    async with MemoryBroker(clock=clock.monotonic) as broker:
+    async with MemoryBroker(clock=clock.monotonic).running() as broker:
         broker.declare(TOPOLOGY)
         bus = MemoryBus(broker)
         await bus.open()

@@ -37,7 +37,7 @@ KEY = "x"
 async def served(folder: Path | None = None) -> AsyncIterator[int]:
     """Run a server, with a journal if there is a folder for it."""
     async with AsyncExitStack() as stack:
-        broker = await stack.enter_async_context(MemoryBroker(dead_letter_retry_s=0.05))
+        broker = await stack.enter_async_context(MemoryBroker(dead_letter_retry_s=0.05).running())
         if folder is not None:
             broker.keep(await stack.enter_async_context(Journal.open(folder)))
         _, port = await stack.enter_async_context(serve(broker, password=KEY))

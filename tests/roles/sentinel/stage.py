@@ -110,7 +110,7 @@ async def stage(
             await stream.send(b"\x00\x00\x11\x11" + lines.encode())
 
     listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
-    async with anyio.create_task_group() as tasks, MemoryBroker() as broker, AsyncExitStack() as stack:
+    async with anyio.create_task_group() as tasks, MemoryBroker().running() as broker, AsyncExitStack() as stack:
         tasks.start_soon(listener.serve, answer)
         broker.declare(fog_topology())
         url = register_broker(broker)

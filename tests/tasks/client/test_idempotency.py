@@ -36,14 +36,15 @@ class Shops:
         self.open = []
 
     async def __aenter__(self):
-        self.broker = await MemoryBroker().__aenter__()
+        self._running = MemoryBroker().running()
+        self.broker = await self._running.__aenter__()
         self.broker.declare(fog_topology())
         return self
 
     async def __aexit__(self, *error):
         for submitter in reversed(self.open):
             await submitter.__aexit__(None, None, None)
-        await self.broker.__aexit__(None, None, None)
+        await self._running.__aexit__(None, None, None)
 
     async def shop(self, wrap=lambda store: store):
         bus = MemoryBus(self.broker)

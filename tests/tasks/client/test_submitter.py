@@ -62,8 +62,8 @@ class alone:  # noqa: N801
         self.wrap = wrap
 
     async def __aenter__(self):
-        self.broker = MemoryBroker()
-        await self.broker.__aenter__()
+        self._running = MemoryBroker().running()
+        self.broker = await self._running.__aenter__()
         self.broker.declare(fog_topology())
         bus, store = MemoryBus(self.broker), Keyspace()
         await bus.open()
@@ -73,7 +73,7 @@ class alone:  # noqa: N801
 
     async def __aexit__(self, *error):
         await self.submitter.__aexit__(*error)
-        await self.broker.__aexit__(None, None, None)
+        await self._running.__aexit__(None, None, None)
 
 
 # -- submitting
