@@ -208,7 +208,9 @@ class MemoryBroker:
         for binding in topology.bindings:
             if not self._has_target(binding):
                 raise TopologyMismatch(f"there is no queue {binding.queue!r} to bind to {binding.exchange!r}")
-            routes = self._exchange(binding.exchange)
+            routes = self._exchanges.get(binding.exchange)
+            if routes is None:
+                raise TopologyMismatch(f"there is no exchange {binding.exchange!r} to bind to")
             if binding not in routes.bindings and self._is_durable(binding):
                 save(binding)
             routes.bind(binding)
@@ -333,9 +335,6 @@ class MemoryBroker:
         """Delete a queue with its messages, and notify its consumers. Raises `QueueMissing`."""
         queue = self.queue(name)
         del self._queues[name]
-        for connection in self._connections if queue.exclusive_to is not None else ():
-            if name in connection.exclusive:  # another client may make a queue of this name
-                connection.exclusive.remove(name)
         self._unbind_all(name, to_exchange=False)
         self._forget(Queue(name))
         queue.delete(f"queue {name!r} was deleted")
@@ -365,9 +364,8 @@ class MemoryBroker:
             return
         del self._connections[connection]
         connection.terminate(reason, by_client=by_client)
-        for name in tuple(connection.exclusive):
-            if name in self._queues:  # otherwise it ended with its last consumer
-                self.delete_queue(name)
+        for name in [name for name, queue in self._queues.items() if queue.exclusive_to is connection]:
+            self.delete_queue(name)
 
     def publish(self, exchange: str, key: str, message: Message, *, mandatory: bool) -> None:
         """Route a message to its queues.
@@ -405,8 +403,7 @@ class MemoryBroker:
         on_lost: LostHandler | None,
         offset: int | Literal["first", "next"] | None,
     ) -> MemoryConsumer:
-        queue = self.queue(name)
-        self._check_access(connection, queue)
+        queue = self.queue(name, connection)
         if prefetch < 1:
             raise ValueError(f"prefetch must be at least 1, not {prefetch}")
         if offset is not None and not queue.is_stream:
@@ -434,24 +431,14 @@ class MemoryBroker:
             return None
         return got[0]
 
-    def declare_exclusive(
-        self,
-        connection: MemoryConnection,
-        name: str,
-        bindings: tuple[tuple[str, str], ...],
-        policy: Policy | None = None,
-    ) -> str:
+    def declare_exclusive(self, connection: MemoryConnection, name: str, policy: Policy) -> str:
         """Create a queue for this connection only, and return its name. An empty name lets the broker choose one."""
         name = name or f"amq.gen-{next(self._ids)}"
-        routes = [(self._exchange(exchange), Binding(exchange, key, name)) for exchange, key in bindings]
         existing = self._queues.get(name)
         if existing is None:
-            self._queues[name] = self._create_queue(Queue(name, policy=policy or Policy()), owner=connection)
-            connection.exclusive.append(name)
-        elif name not in connection.exclusive:
+            self._queues[name] = self._create_queue(Queue(name, policy=policy), owner=connection)
+        elif existing.exclusive_to is not connection:
             raise AccessRefused(f"queue {name!r} belongs to another connection")
-        for each, binding in routes:
-            each.bind(binding)
         return name
 
     def queue(self, name: str, connection: MemoryConnection | None = None) -> MemoryQueue | MemoryStream:
@@ -459,24 +446,14 @@ class MemoryBroker:
         queue = self._queues.get(name)
         if queue is None:
             raise QueueMissing(f"there is no queue {name!r}")
-        if connection is not None:
-            self._check_access(connection, queue)
+        if connection and queue.exclusive_to and queue.exclusive_to is not connection:
+            raise AccessRefused(f"queue {name!r} is exclusive to {queue.exclusive_to.name}")
         return queue
 
     # -- inside
 
-    def _check_access(self, connection: MemoryConnection, queue: MemoryQueue | MemoryStream) -> None:
-        if queue.exclusive_to is not None and queue.name not in connection.exclusive:
-            raise AccessRefused(f"queue {queue.name!r} is exclusive to {queue.exclusive_to}")
-
     def _has_target(self, binding: Binding) -> bool:
         return binding.queue in (self._exchanges if binding.to_exchange else self._queues)
-
-    def _exchange(self, name: str) -> Router:
-        routes = self._exchanges.get(name)
-        if routes is None:
-            raise TopologyMismatch(f"there is no exchange {name!r} to bind to")
-        return routes
 
     def _create_queue(
         self, queue: Queue, *, owner: MemoryConnection | None = None, auto_delete: bool = False
@@ -495,7 +472,7 @@ class MemoryBroker:
             dead_letter=self._dead_letter,
             dead_letter_retry_s=self._retry_s,
             unused=self._unused,
-            exclusive_to=None if owner is None else owner.name,
+            exclusive_to=owner,
             auto_delete=auto_delete,
         )
         created.log = self._log_for(created)

@@ -219,15 +219,14 @@ class MemoryConsumer:
 class MemoryConnection:
     """The connection of one client. When it ends, its unsettled messages return to their queues.
 
-    `exclusive` names the queues that are deleted with it. `reason` is why it ended, `None` while it is open; `lost` is
-    true if the client did not close it. While it `is_paused` none of its consumers gets a delivery.
+    `reason` is why it ended, `None` while it is open; `lost` is true if the client did not close it. While it
+    `is_paused` none of its consumers gets a delivery.
     """
 
     def __init__(self, name: str, stats: BusStats) -> None:
         self.name = name
         self.stats = stats
         self.subscriptions: dict[MemoryConsumer, None] = {}
-        self.exclusive: list[str] = []
         self.reason: str | None = None
         self.lost = False
         self.is_paused = False

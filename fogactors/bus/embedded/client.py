@@ -23,7 +23,7 @@ from fogactors.bus.base import (
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection
 from fogactors.errors import BusError, BusUnavailable, QueueMissing
-from fogactors.wire.topology import Policy, Topology
+from fogactors.wire.topology import Binding, Policy, Topology
 
 _YIELD_EVERY: Final = 16
 """Publishes after which other tasks get a turn. A turn after each would take longer than the publish itself."""
@@ -178,7 +178,9 @@ class MemoryBus:
             AccessRefused: the name is taken.
             TopologyMismatch: an exchange does not exist.
         """
-        return self._broker.declare_exclusive(self._require(), name, bindings, Policy(max_length=max_length))
+        name = self._broker.declare_exclusive(self._require(), name, Policy(max_length=max_length))
+        self._broker.declare(Topology(bindings=tuple(Binding(exchange, key, name) for exchange, key in bindings)))
+        return name
 
     def _require(self) -> MemoryConnection:
         connection = self._connection

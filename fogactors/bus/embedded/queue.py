@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 import anyio
 
 from fogactors.bus.base import Death, Message, QueueInfo
-from fogactors.bus.embedded.channel import MemoryConsumer, MessageSource, Settlement, StoredMessage
+from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MessageSource, Settlement, StoredMessage
 from fogactors.bus.embedded.faults import Faults
 from fogactors.core.timers import Timers
 from fogactors.journal import DEFAULT_PRIORITY
@@ -275,7 +275,7 @@ class MemoryQueue:
 
     `taken` counts the messages that ever came.
 
-    `exclusive_to` names the only connection that may use the queue. With `auto_delete` it is deleted with its last
+    `exclusive_to` is the only connection that may use the queue. With `auto_delete` it is deleted with its last
     consumer. Both make it transient: it is not saved. In RabbitMQ such a queue is a classic one, which has no
     priorities, does not count returns, and takes them to their old place.
     """
@@ -294,7 +294,7 @@ class MemoryQueue:
         dead_letter: Callable[[PendingDeadLetter], bool],
         dead_letter_retry_s: float,
         unused: Callable[[MemoryQueue], None] = lambda _: None,
-        exclusive_to: str | None = None,
+        exclusive_to: MemoryConnection | None = None,
         auto_delete: bool = False,
     ) -> None:
         self.name = name

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from fogactors.bus.base import Message, QueueInfo
-from fogactors.bus.embedded.channel import MemoryConsumer, Settlement, StoredMessage
+from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, Settlement, StoredMessage
 from fogactors.bus.embedded.queue import Pump
 from fogactors.core.timers import Timers
 from fogactors.errors import BusError
@@ -24,7 +24,7 @@ class MemoryStream:
 
     is_stream = True
     counts_returns = True
-    exclusive_to: str | None = None
+    exclusive_to: MemoryConnection | None = None
     exclusive_consumer: MemoryConsumer | None = None
     auto_delete = False
     is_transient = False

@@ -507,7 +507,7 @@ class ServerChannel:
         elif name.startswith("amq."):
             raise ProtocolError(403, f"ACCESS_REFUSED - queue name '{name}' contains reserved prefix 'amq.*'")
         elif method.exclusive:
-            name = broker.declare_exclusive(link, name, (), _policy(arguments))
+            name = broker.declare_exclusive(link, name, _policy(arguments))
             if method.auto_delete:
                 cast("MemoryQueue", broker.queue(name)).auto_delete = True
         else:
