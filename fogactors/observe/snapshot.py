@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 import anyio
 
-from fogactors.bus.embedded.broker import QueueDepth
+from fogactors.bus.embedded.queue import QueueDepth
 from fogactors.core import ActorNode, ActorSystem
 from fogactors.errors import FogError
 from fogactors.tasks.executor.run_queue import Load

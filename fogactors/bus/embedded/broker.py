@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
-from dataclasses import dataclass
 from itertools import count
 from typing import Any, Literal, Self
 
 import anyio
 
-from fogactors.bus.base import BusStats, DeliveryHandler, LostHandler, Message, QueueInfo
+from fogactors.bus.base import BusStats, DeliveryHandler, LostHandler, Message
 from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, StoredMessage
 from fogactors.bus.embedded.faults import Faults
 from fogactors.bus.embedded.idle import IdleSkipper
 from fogactors.bus.embedded.log import Part, QueueLog
-from fogactors.bus.embedded.queue import MemoryQueue, PendingDeadLetter, Pump, is_cycle
+from fogactors.bus.embedded.queue import MemoryQueue, PendingDeadLetter, Pump, QueueDepth, is_cycle
 from fogactors.bus.embedded.routing import Router
 from fogactors.bus.embedded.stream import MemoryStream
 from fogactors.core.owner import OwnedTaskGroup
@@ -40,18 +39,6 @@ def _loop_time() -> float:
         return asyncio.get_running_loop().time()
     except RuntimeError:
         return anyio.current_time()
-
-
-@dataclass(slots=True, frozen=True)
-class QueueDepth(QueueInfo):
-    """The content of a queue. `unsettled` counts its messages at consumers, `stalled` its refused dead letters, and
-    `taken` all that ever came."""
-
-    unsettled: int
-    stalled: int
-    taken: int = 0
-    max_length: int | None = None
-    drops_oldest: bool = False
 
 
 class MemoryBroker:
@@ -243,20 +230,7 @@ class MemoryBroker:
 
     def depths(self) -> dict[str, QueueDepth]:
         """Return the depths of all queues and streams by name. Fast enough for a live display."""
-        depths: dict[str, QueueDepth] = {}
-        for name, queue in self._queues.items():
-            info = queue.info()
-            depths[name] = QueueDepth(
-                name,
-                info.ready,
-                info.consumers,
-                queue.unsettled,
-                queue.stalled,
-                queue.taken,
-                queue.max_length,
-                queue.drops_oldest,
-            )
-        return depths
+        return {name: queue.depth() for name, queue in self._queues.items()}
 
     def head(self, name: str) -> Message | None:
         """Return the message that a queue delivers next; `None` if there is none in memory."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from enum import Enum
 from math import inf
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import anyio
 
 from fogactors.bus.base import BusStats, Death, DeliveryHandler, LostHandler, Message
 from fogactors.wire.topology import is_delay_queue
+
+if TYPE_CHECKING:
+    from fogactors.bus.embedded.queue import MessageSource
 
 
 class Settlement(Enum):
@@ -54,25 +57,6 @@ class StoredMessage:
         self.returns = 0
 
 
-class MessageSource(Protocol):
-    """A queue or a stream."""
-
-    name: str
-    is_stream: bool
-    counts_returns: bool
-    in_pump: bool
-
-    @property
-    def has_work(self) -> bool: ...
-    @property
-    def next_expiry(self) -> float | None: ...
-    def serve(self) -> None: ...
-    def detach(self, subscription: MemoryConsumer) -> None: ...
-    def resumed(self, subscription: MemoryConsumer) -> None: ...
-    def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None: ...
-    def returned(self, stored: list[StoredMessage]) -> None: ...
-
-
 class MemoryDelivery:
     """Implements `fogactors.bus.base.Delivery`. Fields are copied, because a plain attribute is the fastest."""
 
@@ -92,7 +76,7 @@ class MemoryDelivery:
         self.reply_to: str | None = message.reply_to
         self.priority: int | None = message.priority
         self.redelivered: bool = stored.returns > 0
-        self.delivery_count: int | None = stored.returns if source.counts_returns or not stored.returns else None
+        self.delivery_count: int | None = None if source.is_transient and stored.returns else stored.returns
         self.death: Death | None = None
         if stored.deaths:
             self.death = next((each for each in stored.deaths if not is_delay_queue(each.queue)), None)
@@ -141,7 +125,7 @@ class MemoryConsumer:
         self.active = True
         self.in_ring = False
         self.next_offset = 0
-        self._on_delivery = on_delivery
+        self.deliver = on_delivery
         self._on_lost = on_lost
         self._unsettled: dict[int, StoredMessage] = {}
         self._tag = 0
@@ -166,9 +150,6 @@ class MemoryConsumer:
         self._unsettled[self._tag] = stored
         self.connection.stats.delivered += 1
         return MemoryDelivery(self, self._tag, stored)
-
-    def deliver(self, delivery: MemoryDelivery) -> None:
-        self._on_delivery(delivery)
 
     def settle(self, tag: int, outcome: Settlement) -> None:
         stored = self._unsettled.pop(tag, None)

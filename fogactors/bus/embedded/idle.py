@@ -13,8 +13,7 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
-from fogactors.bus.embedded.channel import MessageSource
-from fogactors.bus.embedded.queue import Pump
+from fogactors.bus.embedded.queue import MemoryQueue, MessageSource, Pump
 from fogactors.core.timers import Timers
 
 IDLE_S: Final = 0.001
@@ -61,9 +60,10 @@ class IdleSkipper:
 
     def _delay_s(self) -> float:
         """Return the seconds to skip; 0 if the broker is not idle, or nothing is delayed."""
+        queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
         # Check the delays first, because there are few and most are empty.
-        due = [expires for each in self._queues.values() if (expires := each.next_expiry) is not None]
-        if not due or self._publishing or any(each.has_work for each in self._queues.values()):
+        due = [expires for each in queues if (expires := each.next_expiry) is not None]
+        if not due or self._publishing or any(each.has_work for each in queues):
             return 0.0
         return max(0.0, min(due) - self._timers.clock())
 

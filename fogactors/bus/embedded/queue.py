@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Literal
 import anyio
 
 from fogactors.bus.base import Death, Message, QueueInfo
-from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MessageSource, Settlement, StoredMessage
+from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, Settlement, StoredMessage
 from fogactors.bus.embedded.faults import Faults
 from fogactors.core.timers import Timers
 from fogactors.journal import DEFAULT_PRIORITY
-from fogactors.wire.topology import Policy
+from fogactors.wire.topology import Policy, QueueType
 
 if TYPE_CHECKING:
     from fogactors.bus.embedded.log import QueueLog
@@ -34,6 +34,18 @@ _IN_FLIGHT = 1_000
 `dead_letter_worker_consumer_prefetch` (RabbitMQ's default is 32)."""
 
 Reason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
+
+
+@dataclass(slots=True, frozen=True)
+class QueueDepth(QueueInfo):
+    """The content of a queue. `unsettled` counts its messages at consumers, `stalled` its refused dead letters, and
+    `taken` all that ever came."""
+
+    unsettled: int
+    stalled: int
+    taken: int = 0
+    max_length: int | None = None
+    drops_oldest: bool = False
 
 
 class Pump:
@@ -264,7 +276,62 @@ def is_cycle(deaths: tuple[Death, ...], target: str) -> bool:
     return False
 
 
-class MemoryQueue:
+class MessageSource:
+    """The common base of queues and streams.
+
+    Attributes:
+        taken: The number of messages that ever arrived. In a stream, it is the next offset.
+        unsettled: The number of messages that consumers hold.
+        log: Saves the messages, unless they are only in memory.
+    """
+
+    type: QueueType
+
+    def __init__(self, name: str, policy: Policy, *, pump: Pump, timers: Timers) -> None:
+        self.name = name
+        self.is_stream = self.type == "stream"
+        self.is_transient = False
+        self.exclusive_to: MemoryConnection | None = None
+        self.exclusive_consumer: MemoryConsumer | None = None
+        self.in_pump = False
+        self.taken: int = 0
+        self.unsettled: int = 0
+        self.log: QueueLog | None = None
+        self._policy = policy
+        self._pump = pump
+        self._timers = timers
+        self._consumers: dict[MemoryConsumer, None] = {}
+
+    def serve(self) -> None:
+        """Deliver messages to the consumers that have capacity."""
+        raise NotImplementedError
+
+    def resumed(self, subscription: MemoryConsumer) -> None:
+        self._pump.wake(self)
+
+    def detach(self, subscription: MemoryConsumer) -> None:
+        self._consumers.pop(subscription, None)
+
+    def settled(self, subscription: MemoryConsumer, stored: StoredMessage, outcome: Settlement) -> None:
+        self.unsettled -= 1
+        self._pump.wake(self)
+
+    def returned(self, stored: list[StoredMessage]) -> None:
+        self.unsettled -= len(stored)
+
+    def delete(self, reason: str) -> None:
+        consumers, self._consumers = list(self._consumers), {}
+        if self.log is not None:
+            self.log.emptied(self.name)
+        for each in consumers:
+            each.source_deleted(reason)
+
+    def _log_removal(self, stored: StoredMessage) -> None:
+        if self.log is not None:
+            self.log.gone(stored.id)
+
+
+class MemoryQueue(MessageSource):
     """A queue with its messages, consumers and dead letters.
 
     With at-least-once, dead letters that their target refuses stay here, count against the length, and are retried
@@ -273,15 +340,12 @@ class MemoryQueue:
     `dead_letter` routes a dead letter and returns whether every target took it; `unused` is called when the queue
     expires without consumers. `exclusive_consumer` allows no other beside it.
 
-    `taken` counts the messages that ever came.
-
     `exclusive_to` is the only connection that may use the queue. With `auto_delete` it is deleted with its last
     consumer. Both make it transient: it is not saved. In RabbitMQ such a queue is a classic one, which has no
     priorities, does not count returns, and takes them to their old place.
     """
 
-    is_stream = False
-    type: Literal["quorum", "stream"] = "quorum"
+    type = "quorum"
 
     def __init__(
         self,
@@ -293,32 +357,22 @@ class MemoryQueue:
         faults: Faults,
         dead_letter: Callable[[PendingDeadLetter], bool],
         dead_letter_retry_s: float,
-        unused: Callable[[MemoryQueue], None] = lambda _: None,
+        unused: Callable[[MemoryQueue], None],
         exclusive_to: MemoryConnection | None = None,
         auto_delete: bool = False,
     ) -> None:
-        self.name = name
+        super().__init__(name, policy, pump=pump, timers=timers)
         self.exclusive_to = exclusive_to
         self.auto_delete = auto_delete
         self.is_transient = auto_delete or exclusive_to is not None
-        self.exclusive_consumer: MemoryConsumer | None = None
-        self.counts_returns = not self.is_transient
-        self.in_pump = False
-        self.unsettled = 0
-        self.log: QueueLog | None = None
-        self._policy = policy
-        self._pump = pump
-        self._timers = timers
         self._faults = faults
         self._ready = ReadyList()
         self._ring = ConsumerRing()
-        self._consumers: dict[MemoryConsumer, None] = {}
         self._leaving: list[MemoryConsumer] = []
         self._dead_letter = dead_letter
         self._retry_s = dead_letter_retry_s
         self._rejected: list[PendingDeadLetter] = []
         self._waiting: deque[PendingDeadLetter] = deque()
-        self.taken = 0
         self._full = False
         self._expiring = False
         self._orphaned = False
@@ -538,10 +592,6 @@ class MemoryQueue:
             self._log_removal(stored)
         return None
 
-    def _log_removal(self, stored: StoredMessage) -> None:
-        if self.log is not None:
-            self.log.gone(stored.id)
-
     def _send(self, dead_letter: PendingDeadLetter) -> None:
         if self._dead_letter(dead_letter):
             return self._log_removal(dead_letter.stored)
@@ -564,15 +614,6 @@ class MemoryQueue:
     def stalled(self) -> int:
         """The number of dead letters that a target still has to take."""
         return len(self._rejected) + len(self._waiting)
-
-    @property
-    def max_length(self) -> int | None:
-        return self._policy.max_length
-
-    @property
-    def drops_oldest(self) -> bool:
-        """Return whether a full queue drops its oldest message, and does not refuse the new one."""
-        return self._policy.overflow != "reject-publish"
 
     @property
     def has_work(self) -> bool:
@@ -603,6 +644,10 @@ class MemoryQueue:
         leaving = 0 if self.is_transient else sum(each.has_unsettled for each in self._leaving)
         return QueueInfo(self.name, len(self._ready), len(self._consumers) + leaving)
 
+    def depth(self) -> QueueDepth:
+        info, limit, drops = self.info(), self._policy.max_length, self._policy.overflow != "reject-publish"
+        return QueueDepth(self.name, info.ready, info.consumers, self.unsettled, self.stalled, self.taken, limit, drops)
+
     def purge(self) -> int:
         purged, self._ready = self._ready, ReadyList()
         if self.log is not None:
@@ -612,11 +657,7 @@ class MemoryQueue:
         return len(purged)
 
     def delete(self, reason: str) -> None:
-        consumers, self._consumers = list(self._consumers), {}
         self._ready, self._ring = ReadyList(), ConsumerRing()
         self._rejected.clear()
         self._waiting.clear()
-        if self.log is not None:
-            self.log.emptied(self.name)
-        for each in consumers:
-            each.source_deleted(reason)
+        super().delete(reason)
