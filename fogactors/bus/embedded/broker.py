@@ -29,7 +29,7 @@ from fogactors.errors import (
     TopologyMismatch,
     Unroutable,
 )
-from fogactors.journal import Journal
+from fogactors.journal import Journal, SavedMessage
 from fogactors.wire.topology import RPC_PREFIX, Binding, Exchange, Policy, Queue, QueueFamily, Topology
 
 
@@ -121,22 +121,21 @@ class MemoryBroker:
         self._log = log
         for queue in self._queues.values():
             queue.log = self._log_for(queue)
-        for name, priority, ids in log.waiting():
+        in_memory: list[SavedMessage] = []
+        for (name, priority), ids in journal.waiting.items():
             queue = self._restored_queue(name)
-            if queue.log is None:  # an older version saved calls, too
-                for id_ in ids:
-                    log.gone(id_)
-            elif isinstance(queue, MemoryQueue) and queue.is_on_disk:
+            if isinstance(queue, MemoryQueue) and queue.is_on_disk:
                 queue.restore_ids(priority, ids)
             else:
-                for stored in log.read_now(ids):
-                    queue.restore(stored)
-        for name, stored in log.returned():
-            queue = self._restored_queue(name)
-            if queue.log is None:
-                log.gone(stored.id)
+                in_memory += journal.read_now(ids)
+        for saved in (*in_memory, *journal.returned):
+            queue = self._restored_queue(saved.queue)
+            if queue.log is None:  # an older version saved calls, too
+                journal.remove(saved.id)
             else:
-                queue.restore(stored)
+                queue.restore(log.decode(saved))
+        journal.waiting.clear()
+        journal.returned.clear()
         for queue in self._queues.values():
             self._pump.wake(queue)
 

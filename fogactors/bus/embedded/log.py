@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import count
 from math import inf, isfinite
 from typing import Final, TypeVar
@@ -73,7 +72,7 @@ class QueueLog:
 
     def read(self, ids: Sequence[int], found: Callable[[int, dict[int, StoredMessage]], None]) -> None:
         """Read messages, and call a function with the last id that was looked for, and the messages by their ids."""
-        self.journal.read(ids, lambda last, saved: found(last, {each.id: self._stored(each) for each in saved}))
+        self.journal.read(ids, lambda last, saved: found(last, {each.id: self.decode(each) for each in saved}))
 
     # -- for the broker
 
@@ -92,22 +91,7 @@ class QueueLog:
 
         return Topology(read(Exchange), read(Queue), read(Binding), read(QueueFamily))
 
-    def waiting(self) -> Iterator[tuple[str, int, deque[int]]]:
-        """Yield queue, priority and ids of all saved messages that were not delivered."""
-        waiting, self.journal.waiting = self.journal.waiting, {}
-        for (queue, priority), ids in waiting.items():
-            yield queue, priority, ids
-
-    def read_now(self, ids: Sequence[int]) -> list[StoredMessage]:
-        return [self._stored(each) for each in self.journal.read_now(ids)]
-
-    def returned(self) -> Iterator[tuple[str, StoredMessage]]:
-        """Yield each message that came back when the last process ended, with its queue."""
-        returned, self.journal.returned = self.journal.returned, []
-        for each in returned:
-            yield each.queue, self._stored(each)
-
-    def _stored(self, saved: SavedMessage) -> StoredMessage:
+    def decode(self, saved: SavedMessage) -> StoredMessage:
         record = _decoder.decode(saved.record)
         stored = StoredMessage(record.message, record.message_id, record.exchange, record.key, record.deaths)
         stored.id, stored.seq = saved.id, saved.seq
