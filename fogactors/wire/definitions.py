@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from fogactors.wire.topology import Policy, Queue, QueueFamily, Topology
 
 _KEYS: Final = (
@@ -21,6 +23,7 @@ _KEYS: Final = (
     ("dead_letter_routing_key", "dead-letter-routing-key"),
     ("dead_letter_strategy", "dead-letter-strategy"),
     ("consumer_timeout_ms", "consumer-timeout"),
+    ("delivery_limit", "delivery-limit"),
 )
 
 # Queue arguments that select a storage implementation, which a `Policy` does not describe.
@@ -34,23 +37,8 @@ _IGNORED: Final = {
     "x-stream-max-segment-size-bytes",
     "x-max-priority",
 }
-_NUMBERS: Final = {
-    "x-max-length": "max_length",
-    "x-message-ttl": "message_ttl_ms",
-    "x-expires": "expires_ms",
-    "x-delivery-limit": "delivery_limit",
-}
-_TEXTS: Final = {
-    "x-overflow": "overflow",
-    "x-dead-letter-exchange": "dead_letter_exchange",
-    "x-dead-letter-routing-key": "dead_letter_routing_key",
-    "x-dead-letter-strategy": "dead_letter_strategy",
-}
-
-_VALUES: Final = {
-    "x-overflow": ("drop-head", "reject-publish"),
-    "x-dead-letter-strategy": ("at-most-once", "at-least-once"),
-}
+# The embedded broker has no consumer timeout.
+_ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if theirs != "consumer-timeout"}
 
 
 def policy_name(queue: str) -> str:
@@ -63,8 +51,8 @@ def policy_definition(queue: Queue) -> dict[str, Any]:
     found: dict[str, Any] = {
         theirs: getattr(policy, ours) for ours, theirs in _KEYS if getattr(policy, ours) is not None
     }
-    if queue.type == "quorum":
-        found["delivery-limit"] = policy.delivery_limit
+    if queue.type == "stream":
+        del found["delivery-limit"]
     if policy.max_age_s is not None:
         found["max-age"] = f"{policy.max_age_s}s"
     return found
@@ -81,13 +69,13 @@ def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
     for name, value in arguments.items():
         if name in _IGNORED:
             continue
-        kind, names = (int, _NUMBERS) if name in _NUMBERS else (str, _TEXTS)
-        if name not in names:
+        if name not in _ARGUMENTS:
             raise NotImplementedError(f"the argument {name} of queues")
-        known = _VALUES.get(name)
-        if not isinstance(value, kind) or isinstance(value, bool) or (known and value not in known):
-            raise ValueError(f"invalid arg '{name}': {value!r}")
-        limits[names[name]] = value
+        limits[_ARGUMENTS[name]] = msgspec.UNSET if value is None else value  # AMQP's void is invalid, too.
+        try:
+            msgspec.convert(limits, Policy)
+        except msgspec.ValidationError:
+            raise ValueError(f"invalid arg '{name}': {value!r}") from None
     return Policy(**limits)
 
 
