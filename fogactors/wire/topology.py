@@ -17,8 +17,7 @@ higher limit would only postpone that, and costs the broker 10 KiB of memory per
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -184,61 +183,11 @@ class Topology:
             families=tuple(dict.fromkeys(self.families + other.families)),
         )
 
-    def queue(self, name: str) -> Queue:
-        """Return the queue of this name. Raises `SpecError` if there is none."""
-        for each in self.queues:
-            if each.name == name:
-                return each
-        raise SpecError(f"the topology has no queue {name!r}")
-
-    def exchange(self, name: str) -> Exchange:
-        """Return the exchange of this name. Raises `SpecError` if there is none."""
-        for each in self.exchanges:
-            if each.name == name:
-                return each
-        raise SpecError(f"the topology has no exchange {name!r}")
-
     def amqp_bindings(self) -> Iterator[tuple[Binding, str, dict[str, Any]]]:
         """Yield each binding with its routing key and arguments. A headers exchange uses only the arguments."""
         by_headers = {"amq.headers"} | {each.name for each in self.exchanges if each.type == "headers"}
         for each in self.bindings:
             yield (each, "", json.loads(each.key)) if each.exchange in by_headers else (each, each.key, {})
-
-    def validate(self) -> None:
-        """Raise `SpecError` for all mistakes that RabbitMQ would accept, but that would lose messages."""
-        exchanges = {each.name for each in self.exchanges}
-        queues = {each.name for each in self.queues}
-        problems = [
-            *(f"exchange {name!r} is defined twice" for name in _duplicates(each.name for each in self.exchanges)),
-            *(f"queue {name!r} is defined twice" for name in _duplicates(each.name for each in self.queues)),
-        ]
-        for binding in self.bindings:
-            if binding.exchange not in exchanges:
-                problems.append(f"queue {binding.queue!r} is bound to an unknown exchange {binding.exchange!r}")
-            if binding.queue not in queues:
-                problems.append(f"exchange {binding.exchange!r} is bound to an unknown queue {binding.queue!r}")
-        problems += [f"family {name!r} is defined twice" for name in _duplicates(each.prefix for each in self.families)]
-        for queue in (*self.queues, *(family.queue for family in self.families)):
-            problems.extend(_policy_problems(queue, exchanges))
-        if problems:
-            raise SpecError("topology: " + "; ".join(problems))
-
-
-def _duplicates(names: Iterable[str]) -> list[str]:
-    return [name for name, count in Counter(names).items() if count > 1]
-
-
-def _policy_problems(queue: Queue, exchanges: set[str]) -> list[str]:
-    policy, name, problems = queue.policy, queue.name, list[str]()
-    target = policy.dead_letter_exchange
-    if policy.dead_letter_strategy == "at-least-once" and (target is None or policy.overflow != "reject-publish"):
-        # RabbitMQ would silently use at-most-once.
-        problems.append(f"queue {name!r}: at-least-once needs overflow reject-publish and a dead-letter exchange")
-    if queue.type == "quorum" and policy.delivery_limit >= 0 and target is None:
-        problems.append(f"queue {name!r}: a delivery limit without a dead-letter exchange discards silently")
-    if target and target not in exchanges:
-        problems.append(f"queue {name!r}: its dead-letter exchange {target!r} is unknown")
-    return problems
 
 
 def command_exchange(command: Command) -> str:
@@ -311,7 +260,7 @@ def fog_topology(
     Raises:
         SpecError: there is no tier, or one is named twice.
     """
-    if not tiers or _duplicates(tiers):
+    if not tiers or len(set(tiers)) < len(tiers):
         raise SpecError(f"tiers must be named once each, and at least one: {list(tiers)}")
     exchanges = (
         Exchange(TASKS, "direct"),
@@ -351,13 +300,11 @@ def fog_topology(
         # Deleted a minute after the last server has left, so that calls to an abandoned service fail at once.
         QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
     )
-    whole = (
+    return (
         _task_part(tiers, tasks_max_length, consumer_timeout_s)
         + Topology(exchanges, queues, bindings, families)
         + _retry_part()
     )
-    whole.validate()
-    return whole
 
 
 def _task_part(tiers: tuple[str, ...], max_length: int, consumer_timeout_s: float) -> Topology:

@@ -79,7 +79,7 @@ def test_an_unknown_reason_in_the_environment():
 @pytest.mark.asyncio
 async def test_the_reaper_and_the_stream_go_by_it():
     settings = Settings(dlq=DlqConfig(retention_s=60, failed=DlqPolicy(replay_after_s=1.0, max_replays=2)))
-    assert topology_of(settings).queue(DLQ_STREAM).policy.max_age_s == 60
+    assert [each.policy.max_age_s for each in topology_of(settings).queues if each.name == DLQ_STREAM] == [60]
     async with connect(settings, "test") as clients:
         config = role_context(clients).dlq
     assert config.retention_s == 60

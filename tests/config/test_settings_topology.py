@@ -36,10 +36,14 @@ def read(text: str = "", **env: str) -> Settings:
     return load(None, {f"FOGACTORS_{key}": value for key, value in env.items()}, default_ok=False)
 
 
+def queue_in(topology: Topology, name: str) -> Queue:
+    [found] = (each for each in topology.queues if each.name == name)
+    return found
+
+
 def own(text: str, **env: str) -> Topology:
     """What is declared, without the system's."""
     system, whole = fog_topology(), topology_of(read(text, **env))
-    whole.validate()
     return Topology(
         tuple(each for each in whole.exchanges if each not in system.exchanges),
         tuple(each for each in whole.queues if each not in system.queues),
@@ -49,7 +53,7 @@ def own(text: str, **env: str) -> Topology:
 
 
 def queue(text: str, name: str = "q", **env: str) -> Queue:
-    return own(f"{SHOP}[queues.{name}]\n{text}", **env).queue(name)
+    return queue_in(own(f"{SHOP}[queues.{name}]\n{text}", **env), name)
 
 
 def error(text: str, **env: str) -> str:
@@ -112,7 +116,7 @@ def test_names_with_dots_bindings_and_limits():
         + 'bindings = ["shop.events shop.order.#", "all", "dlx shop.#", "events.topic a.*"]\n'
     )
     assert Exchange("shop.tasks", "direct") in found.exchanges
-    assert found.queue("shop.orders") == Queue(
+    assert queue_in(found, "shop.orders") == Queue(
         "shop.orders", policy=Policy(max_length=5, overflow="drop-head", message_ttl_ms=250)
     )
     assert set(found.bindings) == {
@@ -161,7 +165,7 @@ def test_the_policy_of_a_queue(text, policy):
 
 def test_a_queue_in_which_messages_wait_sends_them_to_another():
     found = own(f'{SHOP}[queues.work]\n[queues."retry.work"]\nmessage_ttl_s = 300\nretry_to = "work"\n')
-    assert found.queue("retry.work").policy == Policy(
+    assert queue_in(found, "retry.work").policy == Policy(
         overflow="reject-publish",
         message_ttl_ms=300_000,
         dead_letter_exchange="",
@@ -179,7 +183,7 @@ def test_a_queue_of_tasks_is_one_for_each_band():
     assert (
         own(f'{text}priority = "levels"\n').queues == declared_work("research.tasks", max_length=7, levels=True).queues
     )
-    unlimited = own('[queues.q]\npriority = "bands"\n').queue("q.low").policy
+    unlimited = queue_in(own('[queues.q]\npriority = "bands"\n'), "q.low").policy
     assert (unlimited.max_length, unlimited.overflow) == (None, "reject-publish")
 
 
@@ -194,8 +198,8 @@ def test_a_policy_for_names_that_begin_alike_and_what_a_queue_takes_from_it():
     )
     assert QueueFamily("events.audit.", Policy(max_length=9, overflow="drop-head")) in found.families
     audit = Policy(max_length=4, overflow="drop-head", message_ttl_ms=3000)
-    assert found.queue("audit.all").policy == audit
-    assert found.queue("audit.stream").policy == found.queue("other").policy == Policy()
+    assert queue_in(found, "audit.all").policy == audit
+    assert queue_in(found, "audit.stream").policy == queue_in(found, "other").policy == Policy()
 
 
 def test_definitions_have_them_and_narrow_policies_take_precedence():
@@ -212,7 +216,7 @@ def test_definitions_have_them_and_narrow_policies_take_precedence():
 def test_a_variable_changes_a_limit():
     text, name = '[queues."shop.orders"]\nmax_length = 5\n', "FOGACTORS_QUEUES__SHOP_ORDERS__MAX_LENGTH"
     settings = read(text, QUEUES__SHOP_ORDERS__MAX_LENGTH="7")
-    assert topology_of(settings).queue("shop.orders").policy.max_length == 7
+    assert queue_in(topology_of(settings), "shop.orders").policy.max_length == 7
     assert settings.source('queues."shop.orders".max_length') == name
     assert list(settings.provenance) == [key for key, _ in settings.items()]
     message = error(text, QUEUES__SHOP_ORDERS__MAX_LENGTH="-1")

@@ -94,7 +94,6 @@ def see_audited(lines: list[str]) -> None:
 
 def test_it_declares_the_guides_table():
     whole, system = topology_of(declared()), fog_topology()
-    whole.validate()
     own = {each.name: each.policy for each in whole.queues if each not in system.queues}
     for name, length in TASKS.items():
         bands = declared_work(name, "kitty.tasks", max_length=length)

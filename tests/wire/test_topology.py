@@ -19,7 +19,7 @@ from fogactors.wire import (
     task_key,
     task_queue,
 )
-from fogactors.wire.topology import RETRY_STEPS_S, QueueFamily, due_queue, is_delay_queue
+from fogactors.wire.topology import RETRY_STEPS_S, due_queue, is_delay_queue
 from fogactors.wire.work import declared_work, priority_of, work_delay_queue, work_queue, work_topology
 from tests.support.errors import raises
 
@@ -156,7 +156,6 @@ def test_a_task_queue_has_three_queues_with_a_delay_queue_each(exchange):
 
 def test_a_declared_task_queue_has_its_plain_name_and_its_own_policies():
     topology = declared_work("research.tasks", "kitty.tasks", max_length=5)
-    (fog_topology() + Topology((Exchange("kitty.tasks", "direct"),)) + topology).validate()
     queues = {each.name: each.policy for each in topology.queues}
     for name in ("research.tasks.high", "research.tasks", "research.tasks.low"):
         assert queues[name] == replace(TASK_POLICY, max_length=5)
@@ -219,16 +218,6 @@ def test_only_task_queues_have_delay_queues():
     assert {due_queue(f"tasks.{key}") for key in KEYS} == {q.name for q in topology.queues if is_delay_queue(q.name)}
 
 
-def test_queues_and_exchanges_are_found_by_name():
-    topology = fog_topology()
-    assert topology.queue("dlq").type == "quorum"
-    assert topology.exchange("dlx").type == "topic"
-    with pytest.raises(SpecError, match="'nope'"):
-        topology.queue("nope")
-    with pytest.raises(SpecError, match="'nope'"):
-        topology.exchange("nope")
-
-
 def test_adding_topologies_keeps_equal_parts_once():
     mine = Topology(
         exchanges=(Exchange("events.topic", "topic"),),
@@ -236,38 +225,5 @@ def test_adding_topologies_keeps_equal_parts_once():
         bindings=(Binding("events.topic", "photo.#", "mine"),),
     )
     both = fog_topology() + mine
-    both.validate()
     assert len(both.exchanges) == len(fog_topology().exchanges)
-    assert both.queue("mine") == Queue("mine")
-
-
-FULL = Policy(overflow="reject-publish", dead_letter_exchange="dlx", dead_letter_strategy="at-least-once")
-
-
-@pytest.mark.parametrize(
-    ("extra", "says"),
-    [
-        (Topology(exchanges=(Exchange("dlx", "direct"),)), ("exchange", "'dlx'")),
-        (Topology(queues=(Queue("dlq", policy=FEED),)), ("queue", "'dlq'")),
-        (Topology(bindings=(Binding("nowhere", "#", "dlq"),)), "nowhere"),
-        (Topology(bindings=(Binding("dlx", "#", "nothing"),)), "nothing"),
-        (Topology(queues=(Queue("q", policy=replace(FULL, overflow="drop-head")),)), "at-least-once needs"),
-        (Topology(queues=(Queue("q", policy=replace(FULL, overflow=None)),)), "at-least-once needs"),
-        (
-            Topology(queues=(Queue("q", policy=replace(FULL, dead_letter_exchange=None)),)),
-            "at-least-once needs",
-        ),
-        (Topology(queues=(Queue("q", policy=Policy(delivery_limit=0)),)), "discards silently"),
-        (Topology(families=(QueueFamily("q.", Policy(delivery_limit=0)),)), ("q.*", "limit")),
-        (Topology(families=(QueueFamily("events.", Policy()),)), ("family", "events.")),
-        (Topology(queues=(Queue("q", policy=Policy(dead_letter_exchange="gone")),)), "gone"),
-    ],
-)
-def test_validate_refuses_topologies_that_lose_messages(extra, says):
-    with raises(SpecError, says) as caught:
-        (fog_topology() + extra).validate()
-    assert "\n" not in str(caught.value)
-
-
-def test_validate_accepts_a_delivery_limit_with_dead_letters():
-    (fog_topology() + Topology(queues=(Queue("q", policy=replace(FULL, delivery_limit=0)),))).validate()
+    assert Queue("mine") in both.queues
