@@ -31,6 +31,7 @@ from fogactors.wire.topology import (
     Queue,
     QueueFamily,
     Topology,
+    delay_policy,
     fog_topology,
 )
 from fogactors.wire.work import declared_work, work_queue
@@ -87,14 +88,7 @@ def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_T
     if queue.type == "stream":
         policy = Policy(max_age_s=queue.max_age_s or None)
     elif queue.retry_to:
-        policy = Policy(
-            max_length=queue.max_length or None,
-            overflow="reject-publish",
-            message_ttl_ms=_ms(queue.message_ttl_s),
-            dead_letter_exchange="",
-            dead_letter_routing_key=queue.retry_to,
-            dead_letter_strategy="at-least-once",
-        )
+        policy = replace(delay_policy(_ms(queue.message_ttl_s), queue.retry_to), max_length=queue.max_length or None)
     else:
         policy = _policy(queue)
     return Topology(queues=(Queue(queue.name, queue.type, policy),), bindings=bindings)

@@ -17,7 +17,7 @@ higher limit would only postpone that, and costs the broker 10 KiB of memory per
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -293,27 +293,24 @@ def fog_topology(
         Binding(DLX, "#", DLQ),
         Binding(DLQ_STREAM, "", DLQ_STREAM),
     )
+    work = work_policy(tasks_max_length, consumer_timeout_s)
     families = (
         QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
-        QueueFamily(WORK_PREFIX, work_policy(tasks_max_length, consumer_timeout_s)),
+        QueueFamily(WORK_PREFIX, work),
         QueueFamily(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
         # Deleted a minute after the last server has left, so that calls to an abandoned service fail at once.
         QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
     )
-    return (
-        _task_part(tiers, tasks_max_length, consumer_timeout_s)
-        + Topology(exchanges, queues, bindings, families)
-        + _retry_part()
-    )
+    keys = {task_queue(p, tier, tiers[0]): task_key(p, tier, tiers[0]) for tier in tiers for p in PRIORITIES}
+    return task_topology(TASKS, keys, work) + Topology(exchanges, queues, bindings, families) + _retry_part()
 
 
-def _task_part(tiers: tuple[str, ...], max_length: int, consumer_timeout_s: float) -> Topology:
-    policy = work_policy(max_length, consumer_timeout_s)
-    routes = [(task_queue(p, tier, tiers[0]), task_key(p, tier, tiers[0])) for tier in tiers for p in PRIORITIES]
-    delays = (Queue(due_queue(name), policy=delay_policy(0, dead_letter_routing_key=name)) for name, _ in routes)
+def task_topology(exchange: str, keys: Mapping[str, str], policy: Policy) -> Topology:
+    """Return task queues with their delay queues and bindings. `keys` maps each queue to its routing key."""
+    delays = (Queue(f"{_DUE_PREFIX}{name}", policy=delay_policy(0, name)) for name in keys)
     return Topology(
-        queues=(*(Queue(name, policy=policy) for name, _ in routes), *delays),
-        bindings=tuple(Binding(TASKS, key, name) for name, key in routes),
+        queues=(*(Queue(name, policy=policy) for name in keys), *delays),
+        bindings=tuple(Binding(exchange, key, name) for name, key in keys.items()),
     )
 
 
@@ -339,7 +336,7 @@ def work_policy(max_length: int | None = WORK_MAX_LENGTH, consumer_timeout_s: fl
     )
 
 
-def delay_policy(ttl_ms: int, dead_letter_routing_key: str | None = None, *, exchange: str = "") -> Policy:
+def delay_policy(ttl_ms: int | None, dead_letter_routing_key: str | None = None, *, exchange: str = "") -> Policy:
     """Return the policy of a queue that delays each message for `ttl_ms`, and then publishes it to `exchange`."""
     return Policy(
         overflow="reject-publish",

@@ -23,7 +23,7 @@ from fogactors.wire.topology import (
     Binding,
     Queue,
     Topology,
-    delay_policy,
+    task_topology,
     work_policy,
 )
 
@@ -59,11 +59,9 @@ def work_topology(name: str, exchange: str = TASK_QUEUES, *, levels: bool = Fals
     return Topology(
         queues=tuple(Queue(each) for queue in queues for each in (queue, work_delay_queue(queue))),
         bindings=tuple(
-            dict.fromkeys(
-                binding
-                for queue in queues
-                for binding in (Binding(exchange, queue, queue), Binding(TASK_QUEUES, work_delay_queue(queue), queue))
-            )
+            binding
+            for queue in queues
+            for binding in (Binding(exchange, queue, queue), Binding(TASK_QUEUES, work_delay_queue(queue), queue))
         ),
     )
 
@@ -87,16 +85,7 @@ def declared_work(
     """
     policy = work_policy(max_length, consumer_timeout_s)
     queues = [work_queue(name, priority, declared=True) for priority in _priorities(levels)]
-    return Topology(
-        queues=(
-            *(Queue(queue, policy=policy) for queue in queues),
-            *(
-                Queue(work_delay_queue(queue), policy=delay_policy(0, dead_letter_routing_key=queue))
-                for queue in queues
-            ),
-        ),
-        bindings=tuple(Binding(exchange, queue, queue) for queue in queues),
-    )
+    return task_topology(exchange, {queue: queue for queue in queues}, policy)
 
 
 def _priorities(levels: bool) -> tuple[Priority, ...]:
