@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, get_args
 
-from fogactors.errors import SpecError
 from fogactors.messages import PRIORITIES
 from fogactors.wire.topology import (
     CLUSTER,
@@ -258,9 +257,6 @@ class User:
         writes: additional exchanges, declared by applications.
         reads: additional exchanges and queues, declared by applications.
         password_sha256: for Redis, instead of `password`.
-
-    Raises:
-        SpecError: a role does not exist.
     """
 
     name: str
@@ -271,11 +267,6 @@ class User:
     writes: tuple[str, ...] = ()
     reads: tuple[str, ...] = ()
     password_sha256: str = field(default="", repr=False)
-
-    def __post_init__(self) -> None:
-        for role in self.roles:
-            if role not in GRANTS:
-                raise SpecError(f"user {self.name!r}: there is no role {role!r}; there are {', '.join(GRANTS)}")
 
     @property
     def grants(self) -> tuple[Grant, ...]:

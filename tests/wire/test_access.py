@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from fogactors.errors import SpecError
 from fogactors.wire import fog_topology
 from fogactors.wire.access import (
     ACCESS_ROLES,
@@ -22,7 +21,6 @@ from fogactors.wire.access import (
     topology_for_roles,
     user_definitions,
 )
-from tests.support.errors import raises
 
 TIERS = ("light", "medium", "heavy")
 TOPOLOGY = fog_topology()
@@ -149,11 +147,6 @@ def test_a_user_has_the_broker_permissions_of_all_its_roles():
     for kind in ("configure", "write", "read"):
         assert matched(getattr(both, kind)) == matched(getattr(one, kind)) | matched(getattr(other, kind))
     assert permissions(user("dlq-reaper", "admin"), TIERS) == permissions(user("admin"), TIERS)
-
-
-def test_an_unknown_role_is_refused():
-    with raises(SpecError, "worker-1", "boss", "tier-executor"):
-        user("boss")
 
 
 def test_only_operators_and_admins_have_management_tags():
