@@ -425,23 +425,20 @@ class Timeouts:
     def remove(self, future: asyncio.Future[Any]) -> None:
         self._due.pop(future, None)
 
-    def _schedule_at(self, when: float, *, was_blocked: bool = False) -> None:
+    def _schedule_at(self, when: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._fires_at = when
-        self._timer = self._loop.call_at(when, self._fire, was_blocked)
+        self._timer = start_timeout(when, self._fire)
 
-    def _fire(self, was_blocked: bool) -> None:
+    def _fire(self) -> None:
         now = self._loop.time()
-        if now - self._fires_at >= BLOCKED_S and not was_blocked:
-            return self._schedule_at(now + BLOCKED_S, was_blocked=True)
         self._timer, self._fires_at = None, math.inf
         for future in [future for future, due in self._due.items() if due <= now]:
             del self._due[future]
             resolve(future, None)
         if self._due:
             self._schedule_at(min(self._due.values()))
-        return None
 
 
 def describe(error: Exception) -> str:
