@@ -46,21 +46,16 @@ def bind(host: str, port: int) -> socket.socket:
     return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
 
 
-@asynccontextmanager
-async def accepting(
-    sock: socket.socket,
-    factory: ProtocolFactory,
-    *,
-    max_bytes: int,
-    ssl: SSLContext | None = None,
-    alternatives: Alternatives | None = None,
-    max_pending: int = MAX_PENDING,
-    timings: Timings = DEFAULT_TIMINGS,
-) -> AsyncGenerator[None]:
-    """Accept connections while the block runs, then abort the pending ones.
+def _pending_limit(wanted: int) -> int:
+    """Return `wanted`, or an eighth of the descriptors if that is less: a process has up to four listeners."""
+    descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
+    return min(wanted, descriptors // 8) if descriptors > 0 else wanted
+
+
+class Listener:
+    """An accept loop. `pending` maps connections to the time and the wait count at their arrival, oldest first.
 
     Args:
-        sock: a listening socket. The caller closes it, and also the authenticated connections.
         factory: creates the protocol of each connection.
         max_bytes: the maximum number of bytes that a protocol receives before the login. Further input is deferred.
         ssl: enables TLS.
@@ -68,49 +63,47 @@ async def accepting(
         max_pending: the maximum number of unauthenticated connections.
         timings: the login timeout and grace period.
     """
-    listener = _Listener(factory, alternatives or {}, max_bytes, ssl, max_pending, timings)
-    task = asyncio.create_task(listener.run(sock))  # A task group would wrap the exceptions of the block.
-    try:
-        yield
-    finally:
-        task.cancel()
-        for connection in tuple(listener.pending):
-            connection.abort()
-        with anyio.CancelScope(shield=True):
-            await asyncio.wait([task, *listener.handshakes], timeout=timings.login_grace_s)
-
-
-def _pending_limit(wanted: int) -> int:
-    """Return `wanted`, or an eighth of the descriptors if that is less: a process has up to four listeners."""
-    descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
-    return min(wanted, descriptors // 8) if descriptors > 0 else wanted
-
-
-class _Listener:
-    """The accept loop. `pending` maps connections to the time and the wait count at their arrival, oldest first."""
 
     def __init__(
         self,
         factory: ProtocolFactory,
-        alternatives: Alternatives,
+        *,
         max_bytes: int,
-        ssl: SSLContext | None,
-        max_pending: int,
-        timings: Timings,
+        ssl: SSLContext | None = None,
+        alternatives: Alternatives | None = None,
+        max_pending: int = MAX_PENDING,
+        timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
         self.timings = timings
         self.loop = asyncio.get_running_loop()
         self.factory = factory
-        self.alternatives = alternatives
+        self.alternatives = alternatives or {}
         self.max_bytes = max_bytes
         self.ssl = ssl
         self.pending: dict[_Connection, tuple[float, int]] = {}
-        self.handshakes: set[asyncio.Task[None]] = set()
+        self._handshakes: set[asyncio.Task[None]] = set()
         self._limit = _pending_limit(max_pending)
         self._evicted_at = -math.inf
         self._waits = 0
 
-    async def run(self, sock: socket.socket) -> None:
+    @asynccontextmanager
+    async def accepting(self, sock: socket.socket) -> AsyncGenerator[None]:
+        """Accept connections while the block runs, then abort the pending ones.
+
+        Args:
+            sock: a listening socket. The caller closes it, and also the authenticated connections.
+        """
+        task = asyncio.create_task(self._run(sock))  # A task group would wrap the exceptions of the block.
+        try:
+            yield
+        finally:
+            task.cancel()
+            for connection in tuple(self.pending):
+                connection.abort()
+            with anyio.CancelScope(shield=True):
+                await asyncio.wait([task, *self._handshakes], timeout=self.timings.login_grace_s)
+
+    async def _run(self, sock: socket.socket) -> None:
         sock.setblocking(False)
         while True:
             await anyio.wait_readable(sock)
@@ -128,8 +121,8 @@ class _Listener:
         connection = _Connection(self, client, address[0])
         self.pending[connection] = self.loop.time(), self._waits
         handshake = self.loop.create_task(connection.open())
-        self.handshakes.add(handshake)
-        handshake.add_done_callback(self.handshakes.discard)
+        self._handshakes.add(handshake)
+        handshake.add_done_callback(self._handshakes.discard)
 
     async def _enforce_limit(self) -> None:
         """Wait for a free slot, or evict the oldest connection from the host with the most pending connections."""
@@ -150,7 +143,7 @@ class _Listener:
 class _Connection(asyncio.Protocol):
     """A wrapper that enforces the deadline and the byte budget on a protocol until it reports a login."""
 
-    def __init__(self, listener: _Listener, sock: socket.socket, host: str) -> None:
+    def __init__(self, listener: Listener, sock: socket.socket, host: str) -> None:
         self.host = host
         self._listener = listener
         self._sock = sock

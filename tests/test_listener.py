@@ -69,9 +69,9 @@ async def echoing(tls=None, timeout_s=NEVER_S, grace_s=0.2):
         return client
 
     with listener.bind("127.0.0.1", 0) as sock, ExitStack() as clients:
-        async with listener.accepting(
-            sock, partial(Echo, opened), max_bytes=8, ssl=tls, max_pending=LIMIT, timings=timings
-        ):
+        async with listener.Listener(
+            partial(Echo, opened), max_bytes=8, ssl=tls, max_pending=LIMIT, timings=timings
+        ).accepting(sock):
             yield connect, opened
     await eventually(lambda: not opened, "all connections close")
 

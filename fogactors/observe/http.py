@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 from typing import Any, Final, cast
 
-from fogactors.listener import accepting, bind
+from fogactors.listener import Listener, bind
 
 MAX_REQUEST_BYTES: Final = 16 * 1024
 CLOSE_S: Final = 2.0
@@ -56,7 +56,7 @@ class HttpServer:
 
     async def _serve(self) -> None:
         with self._sock:
-            async with accepting(self._sock, lambda _: _HttpProtocol(self), max_bytes=MAX_REQUEST_BYTES):
+            async with Listener(lambda _: _HttpProtocol(self), max_bytes=MAX_REQUEST_BYTES).accepting(self._sock):
                 await asyncio.wrap_future(self._closing)
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import CONSOLE_PORT
 from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
 from fogactors.errors import BusError, ConfigError
-from fogactors.listener import accepting, bind
+from fogactors.listener import Listener, bind
 from fogactors.roles import CONSOLE
 from fogactors.roles.base import controlled, with_link
 from fogactors.runtime.program import Program
@@ -113,9 +113,8 @@ class WebConsole(Actor[Any]):
         async with anyio.create_task_group() as serving:
             serving.start_soon(serve)
             try:
-                async with accepting(
-                    self._listener, server.create_protocol, max_bytes=MAX_ANONYMOUS_BYTES, ssl=config.ssl
-                ):
+                listener = Listener(server.create_protocol, max_bytes=MAX_ANONYMOUS_BYTES, ssl=config.ssl)
+                async with listener.accepting(self._listener):
                     await self.ctx.wait_stop()
             finally:
                 site.closing.set()

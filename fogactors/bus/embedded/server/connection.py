@@ -27,7 +27,7 @@ from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection as BrokerConnection
 from fogactors.bus.embedded.server.channel import ProtocolError, ServerChannel
 from fogactors.errors import BusError
-from fogactors.listener import Alternatives, accepting, bind
+from fogactors.listener import Alternatives, Listener, bind
 from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
@@ -79,9 +79,10 @@ async def serve(
     broker.declare(Topology(tuple(Exchange(f"amq.{kind}", kind) for kind in ("direct", "topic", "fanout", "headers"))))
     connections: set[ServerConnection] = set()
     factory = partial(ServerConnection, broker, password, connections)
+    listener = Listener(factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN, alternatives=alternatives)
     try:
         with bind(host, port) as sock:
-            async with accepting(sock, factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN, alternatives=alternatives):
+            async with listener.accepting(sock):
                 yield sock.getsockname()[:2]
     finally:
         for each in tuple(connections):
