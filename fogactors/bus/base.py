@@ -123,9 +123,6 @@ LostHandler = Callable[[str], None]
 class Consumer(Protocol):
     """A subscription on a channel of its own."""
 
-    @property
-    def queue(self) -> str: ...
-
     async def cancel(self) -> None:
         """Take no more deliveries. What was delivered is still ours to settle. When it returns no delivery follows."""
         ...

@@ -132,10 +132,6 @@ class MemoryConsumer:
         connection.subscriptions[self] = None
 
     @property
-    def queue(self) -> str:
-        return self.source.name
-
-    @property
     def has_capacity(self) -> bool:
         is_paused = self.connection.is_paused and self.is_consumer
         return self.active and not is_paused and len(self._unsettled) < self.prefetch

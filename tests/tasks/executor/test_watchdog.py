@@ -44,7 +44,7 @@ def test_a_consumer_is_stalled_when_messages_wait_twice_in_a_row(ready, seen, re
 
 def subscriptions(system, queue):
     """Return how many channels consume from a queue, with or without deliveries."""
-    return sum(each.queue == queue for client in system.broker._connections for each in client.subscriptions)
+    return sum(each.source.name == queue for client in system.broker._connections for each in client.subscriptions)
 
 
 def forget(system, queue):
