@@ -249,7 +249,7 @@ class Bus(Protocol):
         ...
 
     async def check(self, topology: Topology) -> list[str]:
-        """Return what is missing, a line each; empty when all is there. Changes nothing."""
+        """Return one line for each exchange and queue that does not exist. AMQP cannot check bindings."""
         ...
 
     async def open_exclusive(

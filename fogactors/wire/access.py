@@ -386,7 +386,7 @@ def tags(user: User) -> tuple[str, ...]:
 def topology_for_roles(
     topology: Topology, roles: Sequence[AccessRole], tiers: Sequence[str], served: Sequence[str]
 ) -> Topology:
-    """Return the part of the topology that these roles use and may check.
+    """Return the exchanges and queues that these roles use and may check.
 
     Args:
         topology: the whole.
@@ -397,12 +397,7 @@ def topology_for_roles(
     may = permissions(User("-", tuple(roles), tuple(served)), tiers)
     exchanges = tuple(each for each in topology.exchanges if may.may_inspect(each.name))
     queues = tuple(each for each in topology.queues if may.may_inspect(each.name))
-    names = {each.name for each in (*exchanges, *queues)}
-    return Topology(
-        exchanges,
-        queues,
-        tuple(each for each in topology.bindings if each.exchange in names and each.queue in names),
-    )
+    return Topology(exchanges, queues)
 
 
 def user_definitions(users: Iterable[User], tiers: Sequence[str], vhost: str) -> dict[str, Any]:

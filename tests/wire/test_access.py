@@ -161,7 +161,6 @@ def test_a_role_checks_only_what_it_may_see(role):
     part = topology_for_roles(TOPOLOGY, (role,), TIERS, ("light",))
     may = permissions(user(role, tiers=("light",)), TIERS)
     assert {each.name for each in (*part.exchanges, *part.queues)} == {name for name in NAMES if may.may_inspect(name)}
-    assert all(may.may_inspect(each.exchange) and may.may_inspect(each.queue) for each in part.bindings)
 
 
 def test_an_executor_does_not_check_queues_of_larger_tiers():

@@ -202,13 +202,9 @@ class MemoryBroker:
             routes.bind(binding)
 
     def missing(self, topology: Topology) -> list[str]:
-        """Describe what `declare` would create, one line each."""
+        """Return one line for each exchange and queue that does not exist."""
         lines = [f"exchange {each.name!r}" for each in topology.exchanges if each.name not in self._exchanges]
         lines += [f"queue {each.name!r}" for each in topology.queues if each.name not in self._queues]
-        for each in topology.bindings:
-            routes = self._exchanges.get(each.exchange)
-            if routes is None or each not in routes.bindings:
-                lines.append(f"binding of {each.queue!r} to {each.exchange!r} by {each.key!r}")
         return [f"{line} is missing" for line in lines]
 
     def topology(self) -> Topology:
