@@ -62,6 +62,7 @@ class AmqpBus:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
         self.stats = BusStats()
         self._hosts = parse_hosts(url)
+        self.user = self._hosts.user
         self._max_body = max_body
         self._heartbeat_s = heartbeat_s
         self._rng = random.Random()  # noqa: S311 - which host to try first
@@ -78,20 +79,12 @@ class AmqpBus:
         self._opened = anyio.Event()
         self._lost = anyio.Event()
         self._reason = "never connected"
-        self._version = (0, 0)
+        self.version: tuple[int, int] = (0, 0)
         self._awaits_first_confirm = False
         self._dropped_unresponsive = False
         self._sending: set[asyncio.Task[None]] = set()
 
     # -- the connections
-
-    @property
-    def user(self) -> str:
-        return self._hosts.user
-
-    @property
-    def version(self) -> tuple[int, int]:
-        return self._version
 
     @property
     def is_open(self) -> bool:
@@ -140,7 +133,7 @@ class AmqpBus:
                 connection.abort(BY_CLIENT.text)
             raise
         self._publishing, self._consuming = pair
-        self._version = pair[0].version
+        self.version = pair[0].version
         self._awaits_first_confirm = self._lost_host is not None
         self._last_good, self._lost_host = index, None
         self._lost = anyio.Event()

@@ -43,6 +43,11 @@ class MemoryBus:
         max_body: the largest message body in bytes.
     """
 
+    # The embedded broker imitates RabbitMQ 4.3, without logins or alarms.
+    version = (4, 3)
+    user = "guest"
+    is_blocked = False
+
     def __init__(self, broker: MemoryBroker, *, name: str = "", max_body: int = MAX_BODY) -> None:
         self.name = name or f"client-{next(_names)}"
         self.stats = BusStats()
@@ -53,23 +58,8 @@ class MemoryBus:
         self._turn = 0
 
     @property
-    def user(self) -> str:
-        """The only user, because the embedded broker has no logins."""
-        return "guest"
-
-    @property
-    def version(self) -> tuple[int, int]:
-        """The version of RabbitMQ that the embedded broker imitates."""
-        return (4, 3)
-
-    @property
     def is_open(self) -> bool:
         return self._connection is not None and self._connection.reason is None
-
-    @property
-    def is_blocked(self) -> bool:
-        """Always false, because the embedded broker has no alarms."""
-        return False
 
     async def open(self, timeout: float = 10.0) -> None:
         """Connect, or raise immediately: there is nothing to wait for."""
