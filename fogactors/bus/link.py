@@ -13,6 +13,7 @@ from msgspec import Struct
 from fogactors.bus.base import Bus
 from fogactors.bus.connect import close_bus
 from fogactors.core import Actor, Backoff, ChildSpec, Exit, StopRequested
+from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
 RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
@@ -77,17 +78,8 @@ class BusLink(Actor[Any]):
 
     async def run(self) -> None:
         reason = ""
-        async with anyio.create_task_group() as tasks:
-
-            async def watch() -> None:
-                nonlocal reason
-                reason = await self._bus.wait_lost() or "no reason given"
-                tasks.cancel_scope.cancel()
-
-            tasks.start_soon(watch)
-            tasks.start_soon(self._watch_alarms)
-            await self.ctx.wait_stop()
-            tasks.cancel_scope.cancel()
+        async with background(self._watch_alarms), move_on_when(self.ctx.wait_stop):
+            reason = await self._bus.wait_lost() or "no reason given"
         if reason:
             self._state.error = f"the connection was lost: {reason}"
             raise BusUnavailable(f"{self.ctx.path}: the connection to the broker was lost: {reason}")
