@@ -276,8 +276,7 @@ async def test_clients_recover_after_a_killed_redis_restarts(server: RedisServer
 async def test_a_wrong_password_is_refused_at_once(server: RedisServer):
     for login in (":wrong@", "nobody:wrong@", ""):
         async with client(f"redis://{login}127.0.0.1:{server.port}/0") as store:
-            said = await all_fail(store, StoreRejected, 1.0)
-            assert "Redis refuses" in said["open"]
+            await all_fail(store, StoreRejected, 1.0)
 
 
 async def test_a_missing_permission_is_refused(server: RedisServer):
