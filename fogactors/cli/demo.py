@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, nullcontext
-from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
@@ -21,13 +20,12 @@ from fogactors.cli.common import Json, checked_settings, output_file, print_json
 from fogactors.cli.common import run as run_main
 from fogactors.config.settings import Settings
 from fogactors.core import Events
+from fogactors.core.scopes import background
 from fogactors.demo import work
-from fogactors.demo.job import Found, Group, JobRun, Ledger, Row, path_text, scan
+from fogactors.demo.job import RESULT_TIMEOUT_S, Found, Group, JobRun, Ledger, Row, path_text, scan
+from fogactors.demo.progress import JobProgress
 from fogactors.errors import ConfigError
 from fogactors.journal import Journal
-from fogactors.messages import PRIORITIES, Priority
-from fogactors.observe.board import Board
-from fogactors.observe.console import live
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.roles import WORK
@@ -59,7 +57,7 @@ def demo(
             help="--no-workers: use running executors, which import fogactors.demo.work and see the same files.",
         ),
     ] = True,
-    no_live: Annotated[bool, typer.Option("--no-live", help="Print lines, no live display.")] = False,
+    no_live: Annotated[bool, typer.Option("--no-live", help="Print progress as lines instead of bars.")] = False,
     json: Json = False,
 ) -> None:
     """Run three tasks for each file of a folder, in the light, medium and heavy tiers.
@@ -71,42 +69,37 @@ def demo(
     found = scan(path, limit=limit, leave_out=() if out is None else (out.resolve(),))
     with ExitStack() as stack:
         write = None if out is None else stack.enter_context(output_file(out))
-        run_main(lambda: _demo(settings, found, write, workers=workers, no_live=no_live, json=json))
+        run_main(lambda: run_demo(settings, found, write, workers=workers, no_live=no_live, json=json))
 
 
-async def _demo(
+async def run_demo(
     settings: Settings,
     found: Found,
-    write: Callable[[bytes], None] | None,
+    write: Callable[[bytes], None] | None = None,
     *,
-    workers: bool,
-    no_live: bool,
-    json: bool,
+    workers: bool = True,
+    no_live: bool = False,
+    json: bool = False,
+    result_timeout_s: float = RESULT_TIMEOUT_S,
 ) -> int:
-    events, board, ledger = Events(), Board(), Ledger(found)
-    board.attach(events)
-    console = create_console(stderr=True)  # so that the report can be piped
-    show = not no_live and console.is_interactive
-    log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
-    log_to_stderr("error" if show else "warning", log_format, node=settings.node.name, role="demo")
-    if not show:
-        Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
-    stopping = Stopping(settings.shutdown.timeout_s, events)
-    tiers = tuple(tier.name for tier in settings.tiers)
-    embedded = settings.bus.is_embedded
+    """Run the job, print the report and return the exit code. `write` receives each result as JSON."""
 
     def on_row(row: Row) -> None:
-        if not embedded:  # the executors' events stay in their processes
-            board.rate.add(datetime.now(UTC).timestamp())
         if write is not None:
             write(msgspec.json.encode(row))
 
-    job = JobRun(ledger, tiers, on_row=on_row)
+    events, ledger = Events(), Ledger(found, tuple(tier.name for tier in settings.tiers))
+    stopping = Stopping(settings.shutdown.timeout_s, events)
+    embedded = settings.bus.is_embedded
     # After a stop running tasks get half of the time that the executors' own drain leaves.
     grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
-    async with anyio.create_task_group() as background:
-        background.start_soon(stopping.watch_signals)
+    log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
+    with JobProgress(ledger, create_console(stderr=True), plain=no_live) as progress:
+        # The handler must be created in this block to write above the bars.
+        log_to_stderr("warning", log_format, node=settings.node.name, role="demo")
+        Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
         async with (
+            background(stopping.watch_signals),
             _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # it needs locks
             Program.start(
                 settings,
@@ -117,25 +110,20 @@ async def _demo(
                 journal=journal,
             ) as program,
             program.submitter() as submitter,
-            anyio.create_task_group() as display,
+            background(progress.follow),
         ):
             if workers and not embedded:
                 config = None if state.config is None else str(state.config)
                 await program.system.start(worker_tree(settings, (work.__name__,), config))
-
-            async def watch() -> None:
-                await live(program, board, console=console, progress=job.progress, plain=not show)
-
-            display.start_soon(watch)
-            await job.run(submitter, stopping.event, grace_s=grace_s)
-            display.cancel_scope.cancel()
-        background.cancel_scope.cancel()
+            started = anyio.current_time()
+            await JobRun(ledger, on_row, result_timeout_s).run(submitter, stopping.event, grace_s=grace_s)
+            seconds = anyio.current_time() - started
     stopped, missing = stopping.event.is_set(), ledger.missing
-    figures = _summary(ledger, seconds=job.elapsed_s, stopped=stopped, tiers=tiers)
+    figures = _summary(ledger, seconds=seconds, stopped=stopped)
     if json:
         print_json(figures)
     else:
-        _print_report(create_console(), ledger, figures, tiers)
+        _print_report(create_console(), ledger, figures)
     if missing:
         what = f"{missing} of {ledger.expected} tasks were"
         print_stderr(f"stopped; {what} not run" if stopped else f"{what} lost")
@@ -153,7 +141,7 @@ async def _journal() -> AsyncGenerator[Journal]:
 # -- the report
 
 
-def _summary(ledger: Ledger, *, seconds: float, stopped: bool, tiers: tuple[str, ...]) -> dict[str, Any]:
+def _summary(ledger: Ledger, *, seconds: float, stopped: bool) -> dict[str, Any]:
     """Return all figures as data. Tasks without a result are `not_run` after a stop, and otherwise `lost`."""
     found, missing = ledger.found, ledger.missing
     return {
@@ -173,27 +161,24 @@ def _summary(ledger: Ledger, *, seconds: float, stopped: bool, tiers: tuple[str,
         "stopped": stopped,
         "seconds": round(seconds, 3),
         "tasks_per_s": round(ledger.recorded / seconds, 1) if seconds else 0.0,
-        "groups": [_figures(tier, priority, group) for tier, priority, group in _in_order(ledger, tiers)],
+        "groups": [_figures(tier, priority, group) for (tier, priority), group in ledger.groups.items() if group.count],
     }
 
 
-def _figures(tier: str, priority: Priority, group: Group) -> dict[str, Any]:
+def _figures(tier: str, priority: str, group: Group) -> dict[str, Any]:
     times = {
-        f"{name}_p{percent}_s": round(sketch.quantile(percent / 100), 6)
-        for name, sketch in (("wait", group.wait), ("run", group.run))
+        f"{name}_p{percent}_s": round(_percentile(values, percent), 6)
+        for name, values in (("wait", group.wait), ("run", group.run))
         for percent in (50, 99)
     }
     return {"tier": tier, "priority": priority, "count": group.count, "failed": group.failed, **times}
 
 
-def _in_order(ledger: Ledger, tiers: tuple[str, ...]) -> Iterable[tuple[str, Priority, Group]]:
-    for tier in tiers:
-        for priority in PRIORITIES:
-            if group := ledger.groups.get((tier, priority)):
-                yield tier, priority, group
+def _percentile(values: Sequence[float], percent: int) -> float:
+    return sorted(values)[(len(values) - 1) * percent // 100] if values else 0.0
 
 
-def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tiers: tuple[str, ...]) -> None:
+def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any]) -> None:
     """Print the results, and the summary last, where the user sees it."""
     largest = PlainTable("largest", "size", "sha256", numbers=("size",))
     for size, path, sha256 in sorted(ledger.largest, reverse=True):
@@ -203,10 +188,10 @@ def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any], tie
         densest.add_row(_short(path), decimal(each.size), f"{each.zlib_ratio:.1f} : 1", f"{each.bz2_ratio:.1f} : 1")
     numbers = ("tasks", "failed", "wait p50", "wait p99", "run p50", "run p99")
     groups = PlainTable("tier", "priority", *numbers, numbers=numbers)
-    for tier, priority, group in _in_order(ledger, tiers):
-        failed = Text(str(group.failed), style="yellow" if group.failed else "dim")
-        times = [_time(sketch.quantile(q)) for sketch in (group.wait, group.run) for q in (0.5, 0.99)]
-        groups.add_row(tier, priority, f"{group.count:,}", failed, *times)
+    for group in figures["groups"]:
+        failed = Text(str(group["failed"]), style="yellow" if group["failed"] else "dim")
+        times = [_time(group[key]) for key in ("wait_p50_s", "wait_p99_s", "run_p50_s", "run_p99_s")]
+        groups.add_row(group["tier"], group["priority"], f"{group['count']:,}", failed, *times)
     source = ledger.source
     lines = f"{source.lines:,} lines, {source.code_lines:,} of them code, {source.tokens:,} tokens"
     for part, exists in (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import shutil
 import sys
@@ -35,11 +34,11 @@ from fogactors.config.container import low_memory_warning, memory_limit_mb
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings
 from fogactors.core import Events
+from fogactors.core.scopes import background
 from fogactors.errors import ConfigError, StoppedAtBoot
 from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
-from fogactors.observe.board import Board
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
 from fogactors.roles import CONSOLE, ROLES, UP
@@ -90,7 +89,7 @@ def run(
         settings = with_discovered(settings, service.name if service else "")
     _require_shared_broker(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
-    run_main(lambda: _serve(settings, roles, tiers, role, service, show=False))
+    run_main(lambda: _serve(settings, roles, tiers, role, service))
 
 
 def worker(
@@ -115,7 +114,7 @@ def worker(
     settings = _with_slots(with_discovered(settings, found.name), concurrency)
     _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
-    run_main(lambda: _serve(settings, roles, _tiers(settings, tier), f"worker-{found.name}", found, show=False))
+    run_main(lambda: _serve(settings, roles, _tiers(settings, tier), f"worker-{found.name}", found))
 
 
 def up(
@@ -141,12 +140,13 @@ def up(
         str | None,
         typer.Option("--listen", metavar="HOST:PORT", help="The broker's address; by default a port on 127.0.0.1."),
     ] = None,
-    no_live: Annotated[bool, typer.Option("--no-live", help="Log lines instead of the live display.")] = False,
+    no_live: Annotated[bool, typer.Option("--no-live", hidden=True)] = False,
     service_file: Annotated[
         bool, typer.Option(OPTION, help="Print a unit file, with which systemd runs this command, and exit.")
     ] = False,
 ) -> None:
     """Run in this process what it takes to run tasks, until SIGTERM or SIGINT, then drain."""
+    del no_live  # It has no effect, but existing unit files and scripts pass it.
     found = [find_service(each) for each in dict.fromkeys(services or ())]
     _check_services(found)
     settings = checked_settings(imports, is_client=False)
@@ -169,14 +169,13 @@ def up(
     default_registry.import_modules(settings.tasks.modules)
     # An executor that knows no task would only hold up those of others.
     roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
-    show = not no_live and sys.stdout.isatty()
 
     async def main() -> int:
         if not settings.bus.is_embedded:
-            return await _serve(settings, roles, tiers, "up", others=found, show=show)
+            return await _serve(settings, roles, tiers, "up", others=found)
         async with _without_data() if memory else _with_data(data, found, sync) as (directory, journal):
             endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
-            return await _serve(settings, roles, tiers, "up", others=found, show=show, journal=journal, at=endpoint)
+            return await _serve(settings, roles, tiers, "up", others=found, journal=journal, at=endpoint)
 
     run_main(main)
 
@@ -271,7 +270,6 @@ async def _serve(
     service: Service | None = None,
     *,
     others: Sequence[Service] = (),
-    show: bool,
     journal: Journal | None = None,
     at: Endpoint | None = None,
 ) -> int:
@@ -283,16 +281,13 @@ async def _serve(
     for each in hosted:
         each.schedules.declared(settings.schedules)  # an invalid one is refused before any task starts
     events = Events()
-    # The live display shows errors itself, so events are then logged only for the application's own handlers.
-    if not show or logging.getLogger("fogactors").hasHandlers():
-        log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
-        Log().attach(events)
+    log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
+    Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
     # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
-    async with anyio.create_task_group() as background:
-        background.start_soon(stopping.watch_signals)
+    async with background(stopping.watch_signals):
         with probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health:
             async with (
                 hosting(settings, hosted, state.config),
@@ -319,8 +314,8 @@ async def _serve(
             ):
                 for each in others:
                     workers.start_soon(_work, program, each, stopping.event)
-                await _until_stopped(program, events, stopping, name, show=show)
-        background.cancel_scope.cancel()
+                _announce(settings, name)
+                await stopping.event.wait()
     return stopping.code
 
 
@@ -386,28 +381,13 @@ async def _console(program: Program, settings: Settings, name: str) -> AsyncGene
 
     async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
         print_stderr(f"the console is at {url}")
-        program.links["console"] = url
         yield
 
 
-async def _until_stopped(program: Program, events: Events, stopping: Stopping, name: str, *, show: bool) -> None:
-    if show:
-        async with anyio.create_task_group() as display:
-            display.start_soon(_live, program, events)
-            await stopping.event.wait()
-            display.cancel_scope.cancel()
-    else:
-        where = "" if program.settings.bus.is_embedded else f" on {masked(program.settings.bus.url)}"
-        print(f"fogactors: {name} is up{where} (stop with Ctrl-C or SIGTERM)", file=sys.stderr, flush=True)
-        notify_ready()
-        await stopping.event.wait()
-
-
-async def _live(program: Program, events: Events) -> None:
-    # Here, because a role without a terminal starts sooner without `rich`.
-    from fogactors.observe.console import live
-    from fogactors.observe.terminal import create_console
-
-    board = Board()
-    board.attach(events)
-    await live(program, board, console=create_console())
+def _announce(settings: Settings, name: str) -> None:
+    """Report to the user and to systemd that the process is ready."""
+    if name == "up":
+        print_stderr("to monitor queues and workers: fogactors status --watch")
+    where = "" if settings.bus.is_embedded else f" on {masked(settings.bus.url)}"
+    print_stderr(f"{name} is up{where} (stop with Ctrl-C or SIGTERM)")
+    notify_ready()

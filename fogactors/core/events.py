@@ -1,6 +1,6 @@
 """The log events of a tree of actors, each a frozen value.
 
-Log lines, metrics and the display are derived from these in `observe`; nothing in `core` logs. `at` is the event loop's
+Log lines and metrics are derived from these in `observe`; nothing in `core` logs. `at` is the event loop's
 clock in seconds, `path` the actor's place in the tree (`root/executor/link`). `level` is the log level.
 """
 

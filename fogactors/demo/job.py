@@ -6,6 +6,8 @@ import heapq
 import os
 import stat
 import sysconfig
+from array import array
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -16,12 +18,11 @@ import anyio
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
+from fogactors.core.scopes import move_on_when
 from fogactors.demo import work
 from fogactors.demo.work import Compression, Digest, Tokens, Unparsable
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, ResultTimeout, TaskArgumentError
 from fogactors.messages import PRIORITIES, ErrorInfo, Priority, TaskState
-from fogactors.observe.snapshot import Progress
-from fogactors.observe.stats import Sketch
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef
 
@@ -42,7 +43,7 @@ _IN_FLIGHT: Final = 256
 """Submitted tasks without a result: enough to use priorities, and far fewer than a queue holds."""
 _RETRY_S: Final = 0.5
 """The time between two attempts to submit while the broker is unavailable or a queue is full."""
-RESULT_S: Final = 3600.0
+RESULT_TIMEOUT_S: Final = 3600.0
 """Seconds without a result after which a task counts as lost: longer than all attempts may take."""
 
 
@@ -57,8 +58,9 @@ class File:
     size: int
 
     @property
-    def is_source(self) -> bool:
-        return self.path.endswith(".py")
+    def kinds(self) -> tuple[Kind, ...]:
+        """The tasks to run on this file."""
+        return _KINDS if self.path.endswith(".py") else ("digest", "compression")
 
     @property
     def priority(self) -> Priority:
@@ -143,15 +145,6 @@ def path_text(path: str | Path) -> str:
 # -- the ledger
 
 
-@dataclass(frozen=True, slots=True)
-class Job:
-    """A task: a file, by its index in the list, and what to do with it."""
-
-    index: int
-    file: File
-    kind: Kind
-
-
 class Row(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The outcome of one task; a line of `--out`. `wait_s` is from submit to start, `run_s` the last attempt. Tasks
     that never started have neither."""
@@ -170,12 +163,13 @@ class Row(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 @dataclass(slots=True)
 class Group:
-    """The figures of one tier and priority."""
+    """The figures of one tier and priority. `wait` and `run` hold each task's durations in seconds."""
 
     count: int = 0
     failed: int = 0
-    wait: Sketch = field(default_factory=Sketch)
-    run: Sketch = field(default_factory=Sketch)
+    retried: int = 0
+    wait: array[float] = field(default_factory=lambda: array("f"))
+    run: array[float] = field(default_factory=lambda: array("f"))
 
 
 @dataclass(slots=True)
@@ -188,17 +182,21 @@ class _Source:
 
 
 class Ledger:
-    """The expected tasks and their results. The expectation comes from the files alone, so a lost task cannot lower
-    it."""
+    """The expected tasks and their results.
 
-    def __init__(self, found: Found) -> None:
+    Args:
+        found: The files. They alone determine the expected count, so a lost task cannot lower it.
+        tiers: Tier names from smallest to largest. The three kinds of tasks use the first, middle and last.
+    """
+
+    def __init__(self, found: Found, tiers: tuple[str, ...]) -> None:
         self.found = found
-        # A byte for each file with a bit for each kind, because there may be millions of tasks.
-        self._open = bytearray(0b111 if file.is_source else 0b011 for file in found.files)
-        self.expected = self.missing
+        self.tier_of = dict(zip(_KINDS, (tiers[0], tiers[len(tiers) // 2], tiers[-1]), strict=True))
+        self.expected_by_tier = Counter(self.tier_of[kind] for _, kind in self.jobs())
+        self.expected = self.expected_by_tier.total()
         self.recorded = 0
         self.failed = 0
-        self.groups: dict[tuple[str, Priority], Group] = {}
+        self.groups = {(tier, priority): Group() for tier in tiers for priority in PRIORITIES}
         self.failures: list[Row] = []
         """The first few."""
         self.largest: list[tuple[int, str, str]] = []
@@ -212,25 +210,22 @@ class Ledger:
     @property
     def missing(self) -> int:
         """The number of tasks without a result."""
-        return sum(bits.bit_count() for bits in self._open)
+        return self.expected - self.recorded
 
-    def jobs(self) -> Iterator[Job]:
-        """Yield the tasks without a result."""
-        for index, file in enumerate(self.found.files):
-            yield from (Job(index, file, kind) for kind in _KINDS if self._open[index] & _bit(kind))
+    def jobs(self) -> Iterator[tuple[File, Kind]]:
+        """Yield the file and kind of each expected task."""
+        return ((file, kind) for file in self.found.files for kind in file.kinds)
 
-    def record(self, job: Job, row: Row, value: Digest | Compression | Tokens | Unparsable | None) -> None:
-        """Enter a result. Raises `ValueError` for a second result of a task, and for one of an unexpected task."""
-        if not self._open[job.index] & _bit(job.kind):
-            raise ValueError(f"there is no open entry for {job.kind} of {row.path}")
-        self._open[job.index] ^= _bit(job.kind)
+    def record(self, row: Row, value: Digest | Compression | Tokens | Unparsable | None) -> None:
+        """Count a task's result."""
         self.recorded += 1
-        group = self.groups.setdefault((row.tier, row.priority), Group())
+        group = self.groups[row.tier, row.priority]
         group.count += 1
+        group.retried += row.attempts > 1
         if row.wait_s is not None:
-            group.wait.add(row.wait_s)
+            group.wait.append(row.wait_s)
         if row.run_s is not None:
-            group.run.add(row.run_s)
+            group.run.append(row.run_s)
         if row.state != "succeeded":
             self.failed += 1
             group.failed += 1
@@ -254,10 +249,6 @@ class Ledger:
                 pass
 
 
-def _bit(kind: Kind) -> int:
-    return 1 << _KINDS.index(kind)
-
-
 def _keep(heap: list[Any], entry: tuple[float, str, object]) -> None:
     heapq.heappush(heap, entry)
     if len(heap) > _TOP:
@@ -271,78 +262,61 @@ class JobRun:
     """Submits the tasks that a ledger expects, a bounded number at a time, and enters their results.
 
     Args:
-        tiers: Names from small to large. The three kinds of tasks go to the smallest, the middle and the largest.
         on_row: Called with each new row of the ledger.
+        result_timeout_s: Seconds without a result after which a task counts as lost.
     """
 
-    def __init__(
-        self, ledger: Ledger, tiers: tuple[str, ...], *, on_row: Callable[[Row], None] = lambda _: None
-    ) -> None:
+    def __init__(self, ledger: Ledger, on_row: Callable[[Row], None], result_timeout_s: float) -> None:
         self._ledger = ledger
         self._on_row = on_row
-        homes = dict(zip(_KINDS, (tiers[0], tiers[len(tiers) // 2], tiers[-1]), strict=True))
+        self._result_timeout_s = result_timeout_s
         self._tasks = {
-            (kind, priority): _TASKS[kind].options(priority=priority, tier=homes[kind])
+            (kind, priority): _TASKS[kind].options(priority=priority, tier=ledger.tier_of[kind])
             for kind in _KINDS
             for priority in PRIORITIES
         }
         self._jobs = ledger.jobs()
-        self._started_at = 0.0
-        self._finished_at: float | None = None
         self._stopping = False
 
     async def run(self, submitter: Submitter, stop: anyio.Event, *, grace_s: float) -> None:
         """Run until each task has its result. After `stop` nothing more is submitted, and submitted tasks have
         `grace_s` seconds to finish. Raises what `Submitter.submit` raises."""
-        self._started_at = anyio.current_time()
-        with anyio.CancelScope() as scope:
-            async with anyio.create_task_group() as group:
 
-                async def watch() -> None:
-                    await stop.wait()
-                    self._stopping = True
-                    scope.deadline = anyio.current_time() + grace_s
+        async def grace_period() -> None:
+            await stop.wait()
+            self._stopping = True
+            await anyio.sleep(grace_s)
 
-                async with anyio.create_task_group() as workers:
-                    group.start_soon(watch)
-                    for _ in range(_IN_FLIGHT):
-                        workers.start_soon(self._work, submitter)
-                group.cancel_scope.cancel()
-        self._finished_at = anyio.current_time()
-
-    @property
-    def elapsed_s(self) -> float:
-        return (anyio.current_time() if self._finished_at is None else self._finished_at) - self._started_at
-
-    def progress(self) -> Progress:
-        return Progress(self._ledger.recorded, self._ledger.expected, self._ledger.failed)
+        async with move_on_when(grace_period), anyio.create_task_group() as workers:
+            for _ in range(_IN_FLIGHT):
+                workers.start_soon(self._work, submitter)
 
     async def _work(self, submitter: Submitter) -> None:
-        for job in self._jobs:  # one iterator for all workers: each takes the next job
+        for file, kind in self._jobs:  # one iterator for all workers: each takes the next job
             if self._stopping:
                 return
-            await self._do(job, submitter)
+            await self._do(file, kind, submitter)
 
-    async def _do(self, job: Job, submitter: Submitter) -> None:
-        task = self._tasks[job.kind, job.file.priority]
+    async def _do(self, file: File, kind: Kind, submitter: Submitter) -> None:
+        task = self._tasks[kind, file.priority]
         row = Row(
-            path=self._ledger.found.relative(job.file),
-            kind=job.kind,
+            path=self._ledger.found.relative(file),
+            kind=kind,
             tier=task.needs.tier or "",
-            priority=job.file.priority,
+            priority=file.priority,
             state="failed",
             attempts=0,
         )
         value = None
         try:
-            handle = await self._submit(submitter, task, job.file.path)
+            handle = await self._submit(submitter, task, file.path)
             if handle is None:
                 return
-            result = await handle.outcome(RESULT_S)
+            result = await handle.outcome(self._result_timeout_s)
         except TaskArgumentError as error:  # JSON cannot hold a name that is not UTF-8
             row = replace(row, error=ErrorInfo(type=type(error).__name__, message=str(error)))
         except ResultTimeout:
-            return  # the ledger's entry stays open: the task is lost
+            return  # The ledger counts the task as missing.
         else:
             error = result.error and ErrorInfo(type=result.error.type, message=result.error.message)
             row = replace(
@@ -355,7 +329,7 @@ class JobRun:
                 error=error,  # without the traceback
             )
             value = task.decode_result(result.value) if result.value is not None else None
-        self._ledger.record(job, row, value)
+        self._ledger.record(row, value)
         self._on_row(row)
 
     async def _submit(self, submitter: Submitter, task: TaskDef[..., Any], path: str) -> Handle[Any] | None:

@@ -1,4 +1,4 @@
-"""The outside of a running system: its log, its metrics, the display of a terminal, and probes.
+"""Logs, metrics, probes and terminal output.
 
-Nothing is re-exported here, so that a program that writes log lines need not import the display.
+Nothing is re-exported, so that a process that only logs does not import rich or the Prometheus client.
 """

@@ -10,8 +10,6 @@ from typing import Any, Final
 
 import anyio
 
-from fogactors.bus import QueueDepth
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.check import overlong
 from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import memory_limit_mb, task_memory_mb
@@ -26,7 +24,7 @@ from fogactors.core import (
     RemoveChild,
     StartChild,
 )
-from fogactors.errors import AccessRefused, ActorError, BusError, ConfigError
+from fogactors.errors import ActorError, BusError, ConfigError
 from fogactors.journal import Journal
 from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, up_tree
 from fogactors.roles.base import with_link
@@ -61,19 +59,15 @@ START_S: Final = 30.0
 
 @dataclass(slots=True)
 class Program:
-    """A running program. `tiers`: those that it serves. `links`: URLs for the live display, by name."""
+    """A running program. `tiers`: those that it serves."""
 
     settings: Settings
     system: ActorSystem
     context: RoleContext
     clients: Clients
     tiers: tuple[str, ...]
-    links: dict[str, str] = field(default_factory=dict[str, str])
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
     _drain_started: anyio.Event = field(default_factory=anyio.Event)
-    _depths: dict[str, QueueDepth] = field(default_factory=dict[str, QueueDepth])
-    _depths_expire: float = -math.inf
-    _forbidden_queues: set[str] = field(default_factory=set[str])
 
     @classmethod
     @asynccontextmanager
@@ -202,25 +196,6 @@ class Program:
         finally:
             with anyio.CancelScope(shield=True):  # The link's shutdown timeout bounds this.
                 await self.system.stop(link)
-
-    async def depths(self) -> Mapping[str, QueueDepth]:
-        """Return the queue lengths for the live display, or the last known ones if the broker is unavailable."""
-        settings = self.settings
-        if settings.bus.is_embedded:
-            return embedded_broker(settings.bus.url).depths()
-        if anyio.current_time() < self._depths_expire:
-            return self._depths
-        self._depths_expire = anyio.current_time() + 1.0  # Each queue costs the broker a passive declare.
-        with suppress(BusError):
-            bus = await self.clients.open_bus(1.0)
-            for queue in topology_of(settings).queues:
-                if queue.type == "quorum" and queue.name not in self._forbidden_queues:
-                    try:
-                        info = await bus.inspect(queue.name)
-                        self._depths[info.name] = QueueDepth(info.name, info.ready, info.consumers, 0, 0)
-                    except AccessRefused:
-                        self._forbidden_queues.add(queue.name)
-        return self._depths
 
 
 def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[str, ...] | None) -> Topology:

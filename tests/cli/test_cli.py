@@ -201,6 +201,7 @@ def wait_line(process: subprocess.Popen[str], text: str) -> None:
 def test_up_stops_on_a_signal_with_exit_0(here, number):
     process = start("up", "--no-live", "--memory")
     try:
+        wait_line(process, "fogactors status --watch")
         wait_line(process, "up is up")
         process.send_signal(number)
         assert process.wait(20) == 0

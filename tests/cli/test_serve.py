@@ -28,7 +28,7 @@ async def test_it_ends_a_process_but_no_broker(monkeypatch, caplog, roles, ends)
     monkeypatch.setattr(
         serve.Stopping, "_start_deadline", lambda self: None
     )  # it would end this process when the budget is over
-    code = await serve._serve(Settings(), roles, None, roles[-1], show=False)
+    code = await serve._serve(Settings(), roles, None, roles[-1])
 
     assert code == (EXIT_STUCK if ends else 0)
     assert "fogactors/it" in caplog.text

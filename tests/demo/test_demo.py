@@ -15,17 +15,19 @@ import psutil
 import pytest
 
 from fogactors.cli import main
+from fogactors.cli.demo import run_demo
 from fogactors.config.settings import Settings
 from fogactors.config.tables import ProbeSettings
 from fogactors.core import Events
-from fogactors.demo.job import File, Found, Job, JobRun, Ledger, Row, scan
+from fogactors.demo.job import File, Found, JobRun, Ledger, Row, scan
 from fogactors.demo.work import Digest, Unparsable, compression, digest, tokens
 from fogactors.errors import ConfigError
 from fogactors.journal import Journal
-from fogactors.observe.board import Board
 from fogactors.roles import WORK
 from fogactors.runtime.program import Program
 from fogactors.runtime.workers import worker_tree
+from fogactors.tasks.events import WorkerCrashed
+from fogactors.testing import EventRecorder
 from tests.support.errors import Mentions, raises
 
 
@@ -253,8 +255,8 @@ async def test_kill_9_of_a_worker_process_loses_nothing(tmp_path):
     big.write_text("x = 1\n" * 40_000)
     (tmp_path / "other.py").write_text("y = 2\n")
     rows: list[Row] = []
-    events, board, ledger = Events(), Board(), Ledger(scan(tmp_path))
-    board.attach(events)
+    events, ledger = Events(), Ledger(scan(tmp_path), ("light", "medium", "heavy"))
+    recorder = EventRecorder(events)
 
     async def kill_whoever_reads_it() -> None:
         while True:
@@ -271,10 +273,8 @@ async def test_kill_9_of_a_worker_process_loses_nothing(tmp_path):
             anyio.create_task_group() as group,
         ):
             group.start_soon(kill_whoever_reads_it)
-            await JobRun(ledger, program.context.tiers.names, on_row=rows.append).run(
-                submitter, anyio.Event(), grace_s=1
-            )
-    assert [lane.crashed for lane in board.queue_totals.values() if lane.crashed] == [1]
+            await JobRun(ledger, rows.append, result_timeout_s=20).run(submitter, anyio.Event(), grace_s=1)
+    assert len(recorder.of(WorkerCrashed)) == 1
     assert (ledger.missing, ledger.failed, ledger.recorded) == (0, 0, 6)
     assert [(row.path, row.attempts) for row in rows if row.attempts > 1] == [("big.py", 2)]
 
@@ -287,28 +287,22 @@ def test_worker_processes_answer_no_probes_on_the_port_of_the_one_that_started_t
 
 
 def test_the_ledger_counts_from_the_files():
-    ledger = Ledger(Found(Path("/r"), (File("/r/a.py", 1), File("/r/b", 1)), 0, ()))
+    ledger = Ledger(Found(Path("/r"), (File("/r/a.py", 1), File("/r/b", 1)), 0, ()), ("light",))
     assert (ledger.expected, ledger.missing) == (5, 5)
-    job = Job(0, ledger.found.files[0], "digest")
     row = Row(path="a.py", kind="digest", tier="light", priority="high", state="succeeded", attempts=1)
-    ledger.record(job, row, Digest("00", 1))
+    ledger.record(row, Digest("00", 1))
     assert (ledger.recorded, ledger.missing) == (1, 4)
-    with raises(ValueError, "digest", "a.py"):
-        ledger.record(job, row, Digest("00", 1))
-    with raises(ValueError, "tokens"):
-        ledger.record(Job(1, ledger.found.files[1], "tokens"), row, None)
-    assert ledger.missing == 4
 
 
-def test_a_lost_task_is_a_failure_of_the_command(fogactors, folder, monkeypatch):
+@pytest.mark.asyncio
+async def test_a_lost_task_is_a_failure_of_the_command(folder, monkeypatch, capsys):
     async def unrecorded(_: object, ended: list[tuple[object, object]]) -> list[object]:
         """Neither record nor ack."""
         return [held for held, _ in ended]
 
-    monkeypatch.setattr("fogactors.demo.job.RESULT_S", 0.001)
     monkeypatch.setattr("fogactors.tasks.executor.settle.Settler.succeeded_all", unrecorded)
-    code, stdout, stderr = fogactors("demo", folder)
-    assert code == 1
+    assert await run_demo(Settings(), scan(folder), result_timeout_s=0.001) == 1
+    stdout, stderr = capsys.readouterr()
     assert "0 succeeded, 0 failed, 9 lost" in stdout
     assert stderr == Mentions(9, "lost")
 

@@ -224,7 +224,7 @@ class MemoryBroker:
         return not (is_transient or self._exchanges[binding.exchange].auto_delete)
 
     def depths(self) -> dict[str, QueueDepth]:
-        """Return the depths of all queues and streams by name. Fast enough for a live display."""
+        """Return the depths of all queues and streams by name."""
         return {name: queue.depth() for name, queue in self._queues.items()}
 
     def head(self, name: str) -> Message | None:

@@ -1,0 +1,69 @@
+"""The demo's progress: a bar per tier on a terminal, and periodic lines elsewhere."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Final
+
+import anyio
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+from fogactors.demo.job import Ledger
+
+REFRESH_S: Final = 0.25
+LINE_INTERVAL_S: Final = 5.0
+
+
+class JobProgress(Progress):
+    """The progress of a ledger. While the bars are displayed, text written to `sys.stderr` appears above them.
+
+    Args:
+        ledger: The source of the counts.
+        console: The output.
+        plain: Print lines even on a terminal.
+    """
+
+    def __init__(self, ledger: Ledger, console: Console, *, plain: bool = False) -> None:
+        super().__init__(
+            TextColumn("{task.description}", style="bold", markup=False),
+            BarColumn(bar_width=20),
+            TextColumn("{task.completed:,}/{task.total:,}", justify="right"),
+            TextColumn("{task.fields[rate]:,.0f}/s", style="green", justify="right"),
+            TextColumn("ETA", style="dim"),
+            TimeRemainingColumn(compact=True),
+            TextColumn("{task.fields[problems]}", style="yellow"),
+            console=console,
+            auto_refresh=False,
+            speed_estimate_period=3 * LINE_INTERVAL_S,
+            transient=True,
+            # With FORCE_COLOR, rich considers even a pipe interactive.
+            disable=plain or not (console.is_interactive and console.file.isatty()),
+        )
+        self._ledger = ledger
+        for tier, count in ledger.expected_by_tier.items():
+            self.add_task(tier, total=count, tiers={tier}, rate=0, problems="")
+        self.add_task("total", total=ledger.expected, tiers=set(ledger.expected_by_tier), rate=0, problems="")
+
+    async def follow(self) -> None:
+        """Report progress until cancelled."""
+        while True:
+            for _ in range(round(LINE_INTERVAL_S / REFRESH_S)):
+                await anyio.sleep(REFRESH_S)
+                self._update_bars()
+            if self.disable:
+                self.console.print(self._line(), soft_wrap=True)
+
+    def _update_bars(self) -> None:
+        for bar in self.tasks:
+            groups = [group for (tier, _), group in self._ledger.groups.items() if tier in bar.fields["tiers"]]
+            counts = {"failed": sum(each.failed for each in groups), "retried": sum(each.retried for each in groups)}
+            problems = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+            self.update(bar.id, completed=sum(each.count for each in groups), rate=bar.speed or 0, problems=problems)
+        self.refresh()
+
+    def _line(self) -> str:
+        total = self.tasks[-1]
+        eta = "unknown" if total.time_remaining is None else timedelta(seconds=total.time_remaining)
+        problems = total.fields["problems"] or "0 failed"
+        return f"{total.completed:,} of {total.total:,} done, {problems}, {total.speed or 0:.0f} tasks/s, ETA {eta}"
