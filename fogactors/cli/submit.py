@@ -27,8 +27,9 @@ from fogactors.cli.common import (
 from fogactors.cli.common import run as run_main
 from fogactors.config.settings import Settings
 from fogactors.core import Events
+from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import ConfigError
-from fogactors.messages import Priority, TaskResult
+from fogactors.messages import Priority
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
@@ -79,8 +80,7 @@ def submit(
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     if found is not None:
         definition = found.registry.get(_full_name(found, name)).options(**options)
-        args_, kwargs = definition.decode_args(raw)
-        run_main(lambda: _submit_to(settings, found, definition, args_, kwargs, wait_s, json))
+        run_main(lambda: _submit_to(settings, found, definition, raw, wait_s, json))
     elif name in default_registry.names() or settings.bus.is_embedded:
         definition = default_registry.get(name).options(**options)
         args_, kwargs = definition.decode_args(raw)  # refused before it is submitted
@@ -98,25 +98,12 @@ def _full_name(service: Service, name: str) -> str:
 
 
 async def _submit_to(
-    settings: Settings,
-    service: Service,
-    task: TaskDef[..., Any],
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-    wait_s: float | None,
-    json: bool,
+    settings: Settings, service: Service, task: TaskDef[..., Any], raw: Raw, wait_s: float | None, json: bool
 ) -> int:
+    args, kwargs = task.decode_args(raw)
     host = nullcontext() if settings.bus.is_embedded else hosting(settings, [service], state.config)
     async with host, service:
-        handle = await service.submit(task, *args, **kwargs)
-        if wait_s is None:
-            return _print_id(handle, json)
-        return _print(await handle.outcome(wait_s), json)
-
-
-def _print_id(handle: Handle[Any], json: bool) -> int:
-    print_json({"task_id": handle.id}) if json else print_line(handle.id)
-    return 0
+        return await _report(await service.submit(task, *args, **kwargs), wait_s, json)
 
 
 async def _submit(
@@ -126,37 +113,25 @@ async def _submit(
     log_to_stderr("warning", settings.log.format, node=settings.node.name, role="submit")
     Log().attach(events)
     stopping = Stopping(settings.shutdown.timeout_s, events)
-    handle: Handle[Any] | None = None
-    result: TaskResult | None = None
     # On the embedded bus nobody else would run the task.
     roles = WORK if settings.bus.is_embedded else ()
-    async with anyio.create_task_group() as background:
-        background.start_soon(stopping.watch_signals)
-        async with (
-            Program.start(settings, roles, events=events, stop=stopping.event) as program,
-            program.submitter() as submitter,
-            anyio.create_task_group() as work,
-        ):
-
-            async def leave_on_stop() -> None:
-                await stopping.event.wait()
-                work.cancel_scope.cancel()
-
-            work.start_soon(leave_on_stop)
-            handle = await submit(submitter)
-            if wait_s is not None:
-                result = await handle.outcome(wait_s)
-            work.cancel_scope.cancel()
-        background.cancel_scope.cancel()
-    if wait_s is None and handle is not None:
-        return _print_id(handle, json)
-    if result is None:
-        print_stderr("stopped before the task ended")
-        return stopping.code or EXIT_FAILED
-    return _print(result, json)
+    async with (
+        background(stopping.watch_signals),
+        Program.start(settings, roles, events=events, stop=stopping.event) as program,
+        program.submitter() as submitter,
+        move_on_when(stopping.event.wait),
+    ):
+        return await _report(await submit(submitter), wait_s, json)
+    print_stderr("stopped before the task ended")
+    return stopping.code or EXIT_FAILED
 
 
-def _print(result: TaskResult, json: bool) -> int:
+async def _report(handle: Handle[Any], wait_s: float | None, json: bool) -> int:
+    """Print the task's result, or only its ID if `wait_s` is `None`, and return the exit code."""
+    if wait_s is None:
+        print_json({"task_id": handle.id}) if json else print_line(handle.id)
+        return 0
+    result = await handle.outcome(wait_s)
     if json:
         print_json(result)
     elif result.note is not None:
