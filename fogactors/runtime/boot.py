@@ -29,6 +29,7 @@ from typing import Any, Final
 import anyio
 
 from fogactors.core import ChildStuck, Events
+from fogactors.core.signals import REPEAT_S, SIGNALS
 from fogactors.errors import FogError, exit_code, leaves
 from fogactors.text import printable
 
@@ -37,8 +38,6 @@ EXIT_PIPE: Final = 141
 _PR_SET_DUMPABLE: Final = 4
 GC_AFTER: Final = 20_000
 """New objects until Python looks for cycles."""
-REPEAT_S: Final = 0.2
-"""A second signal within this time is the same one: `timeout` sends it to the process and to its group."""
 
 
 class Stopping:
@@ -55,7 +54,7 @@ class Stopping:
     async def watch_signals(self) -> None:
         """Request a stop at the first SIGINT or SIGTERM, and end the process at once at the second: the broker then
         delivers unfinished tasks again. Run it in a task group."""
-        with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+        with anyio.open_signal_receiver(*SIGNALS) as signals:
             async for number in signals:
                 if self.event.is_set():
                     if anyio.current_time() - self._requested_at < REPEAT_S:

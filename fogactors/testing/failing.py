@@ -74,8 +74,8 @@ class FailingRegistry(Registry):
 class FailingPool(ProcessPool):
     """A pool of worker processes that checks for a failure first."""
 
-    def __init__(self, size: int, failures: Failures, *, start_s: float, timings: Timings) -> None:
-        super().__init__(size, start_s=start_s, timings=timings)
+    def __init__(self, size: int, failures: Failures, *, timings: Timings) -> None:
+        super().__init__(size, timings=timings)
         self._failures = failures
 
     async def run(

@@ -52,7 +52,6 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.history import HistoryConfig
-from fogactors.tasks.process import START_TIMEOUT_S
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.tasks.schedules.rules import RunSubmitted
@@ -220,7 +219,6 @@ async def fog(
     dlq: DlqConfig = DlqConfig(),  # noqa: B008
     metrics: MetricsConfig | None = None,
     intensity: Intensity = Intensity(max_restarts=20),  # noqa: B008
-    process_start_s: float = START_TIMEOUT_S,
     max_body: int = 4 * 1024 * 1024,
     skip_delays: bool = True,
     seed: int = 0,
@@ -281,7 +279,7 @@ async def fog(
             registry=registry,
             store=wrap_store(role_clients.store),
             create_bus=create_bus,
-            create_pool=lambda size: FailingPool(size, failures, start_s=process_start_s, timings=timings),
+            create_pool=lambda size: FailingPool(size, failures, timings=timings),
             executor=lambda tier: ExecutorConfig(node=NODE, tier=tier, now=clock.now, timings=timings, **executor),
             heartbeat=heartbeat,
             broker_node=broker_node,
