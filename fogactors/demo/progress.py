@@ -35,7 +35,6 @@ class JobProgress(Progress):
             TextColumn("{task.fields[problems]}", style="yellow"),
             console=console,
             auto_refresh=False,
-            speed_estimate_period=3 * LINE_INTERVAL_S,
             transient=True,
             # With FORCE_COLOR, rich considers even a pipe interactive.
             disable=plain or not (console.is_interactive and console.file.isatty()),
@@ -59,11 +58,13 @@ class JobProgress(Progress):
             groups = [group for (tier, _), group in self._ledger.groups.items() if tier in bar.fields["tiers"]]
             counts = {"failed": sum(each.failed for each in groups), "retried": sum(each.retried for each in groups)}
             problems = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
-            self.update(bar.id, completed=sum(each.count for each in groups), rate=bar.speed or 0, problems=problems)
+            done = sum(each.count for each in groups)
+            rate = done / (bar.finished_time or bar.elapsed or 1)  # `bar.speed` is stale while no task finishes.
+            self.update(bar.id, completed=done, rate=rate, problems=problems)
         self.refresh()
 
     def _line(self) -> str:
         total = self.tasks[-1]
         eta = "unknown" if total.time_remaining is None else timedelta(seconds=total.time_remaining)
-        problems = total.fields["problems"] or "0 failed"
-        return f"{total.completed:,} of {total.total:,} done, {problems}, {total.speed or 0:.0f} tasks/s, ETA {eta}"
+        rate, problems = total.fields["rate"], total.fields["problems"] or "0 failed"
+        return f"{total.completed:,} of {total.total:,} done, {problems}, {rate:.0f} tasks/s, ETA {eta}"

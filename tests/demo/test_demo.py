@@ -111,6 +111,14 @@ def test_summary_as_json(fogactors, folder):
     assert sum(groups.values()) == 9
 
 
+def test_summary_reports_the_median_run_time(fogactors, folder, tmp_path):
+    (folder / "third-small-file").touch()
+    _, stdout, _ = fogactors("demo", folder, "--json", "--out", tmp_path / "out")
+    rows = [row for row in rows_of(tmp_path / "out") if (row["tier"], row["priority"]) == ("light", "high")]
+    _, median, _ = sorted(row["run_s"] for row in rows)
+    assert json.loads(stdout)["groups"][0]["run_p50_s"] == pytest.approx(median, abs=2e-6)
+
+
 def test_a_file_that_cannot_be_read_is_a_failure_and_no_loss(fogactors, folder, tmp_path, monkeypatch):
     out = tmp_path / "out.jsonl"
 
