@@ -53,11 +53,13 @@ shop: $(RUNTIME) ## Run the program of examples/shop, with a broker inside or on
 kitt: $(RUNTIME) ## Run the services of examples/kitt, with a broker inside or on a RabbitMQ
 	@$(PY) -m examples.kitt
 
-check: $(DEV) ## Check formatting, lint and types
+check: $(DEV) ## Check formatting, lint, import rules and types
 	@echo "== format"
 	@$(PY) -m ruff format --check .
 	@echo "== lint"
 	@$(PY) -m ruff check .
+	@echo "== imports"
+	@$(PY) .venv/bin/lint-imports --no-cache --no-logo
 	@echo "== types"
 	@$(PY) -m basedpyright
 
