@@ -26,7 +26,7 @@ from fogactors.config.settings import load
 from tests.integration import test_django, test_foreign
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^```([\w-]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PYTEST = ["-m", "pytest", "-o", "asyncio_default_fixture_loop_scope=function", "-p", "no:cacheprovider"]
 # By name, so that it does not matter when the package was installed.
@@ -108,6 +108,17 @@ def test_links_lead_somewhere():
             found = page.parent / target if target else page
             assert found.exists(), f"{page.name} links to {target}"
             assert not anchor or anchor in anchors(found), f"{page.name} links to {target}#{anchor}"
+
+
+def test_architecture_lists_every_package():
+    listed = re.findall(r"^\| `(\w+)` \|", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE)
+    assert set(listed) == {path.parent.name for path in ROOT.glob("fogactors/*/__init__.py")}
+
+
+@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "CONTRIBUTING.md"])
+def test_cited_source_files_exist(page: str):
+    for path in re.findall(r"`(\w+/[\w/]+\.py)`", (ROOT / page).read_text()):
+        assert (ROOT / path).exists() or (ROOT / "fogactors" / path).exists(), path
 
 
 def test_every_promise_names_tests_that_exist():
