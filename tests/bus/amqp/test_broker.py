@@ -164,7 +164,7 @@ async def test_what_was_confirmed_outlives_kill_9_of_an_older_broker(rabbit40: R
 
 @pytest.mark.slow
 async def test_an_older_broker_refuses_in_the_same_words(rabbit40: RabbitMQ, n: Names):
-    from .test_amqp_refusals import everybody, refused
+    from .test_refusals import everybody, refused
 
     assert await refused(rabbit40.amqp_url_for("nobody", "secret")) == Mentions("nobody", "password")
     assert await refused(rabbit40.amqp_url.replace("%2Ffog", "%2Fnone")) == Mentions("/none")
