@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import CancelledError, Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Generic, TypeVar
+
+import anyio
 
 from fogactors.errors import BusUnavailable, ConfigError
 
@@ -28,21 +30,23 @@ class LoopCall(Generic[T]):
         args: Its arguments.
 
     Attributes:
-        future: The outcome. Cancelling it cancels the call.
+        future: The outcome. Do not cancel it while the loop runs, because that ignores shields; use `cancel`.
 
     Raises:
         BusUnavailable: The loop is closed.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[..., Awaitable[T]], *args: Any) -> None:
-        started: Future[None] = Future()
+        started: Future[anyio.CancelScope] = Future()
         self._started = started
+        self._loop = loop
 
         async def run() -> T:
-            if not started.set_running_or_notify_cancel():  # The caller has stopped waiting.
-                raise asyncio.CancelledError
-            started.set_result(None)
-            return await function(*args)
+            if started.set_running_or_notify_cancel():  # Otherwise the caller has stopped waiting.
+                with anyio.CancelScope() as scope:
+                    started.set_result(scope)
+                    return await function(*args)
+            raise asyncio.CancelledError
 
         coroutine = run()
         try:
@@ -71,7 +75,7 @@ class LoopCall(Generic[T]):
         except CancelledError:
             raise BusUnavailable(LOOP_STOPPED) from None
         finally:
-            self.future.cancel()
+            self.cancel()
 
     async def wait(self, *, start_timeout: float | None = None) -> T:
         """Wait for the result in another event loop. See `result` for `start_timeout`."""
@@ -80,9 +84,15 @@ class LoopCall(Generic[T]):
                 with self._starting():
                     async with asyncio.timeout(start_timeout):
                         await asyncio.wrap_future(self._started)
-            return await asyncio.wrap_future(self.future)
+            return await asyncio.shield(asyncio.wrap_future(self.future))
         finally:
-            self.future.cancel()
+            self.cancel()
+
+    def cancel(self) -> None:
+        """Cancel the call from any thread, without interrupting its shielded blocks."""
+        if not self.future.done() and not self._started.cancel():
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._started.result().cancel)
 
     @contextmanager
     def _starting(self) -> Generator[None]:
@@ -95,8 +105,6 @@ class LoopCall(Generic[T]):
                     "synchronous test client, to a thread",
                     code="deadlock",
                 ) from None
-        finally:
-            self._started.cancel()
 
 
 def in_event_loop() -> bool:

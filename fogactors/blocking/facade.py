@@ -97,7 +97,7 @@ class _OpenContext(Generic[A]):
         try:
             self.inner = self._opened.result()
         except BaseException:
-            self._call.future.cancel()  # Ctrl-C while it connects
+            self._call.cancel()  # Ctrl-C while it connects
             raise
 
     @property

@@ -14,7 +14,7 @@ import logging
 import os
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -42,7 +42,7 @@ class LoopThread:
         self.pid = os.getpid()
         self._has_stopped = False
         self._stopping = asyncio.Event()
-        self._waiting: set[Future[Any]] = set()
+        self._waiting: dict[Future[Any], LoopCall[Any]] = {}
         ready: Future[asyncio.AbstractEventLoop] = Future()
         self._thread = threading.Thread(target=self._run, args=(ready,), name="fogactors loop", daemon=True)
         self._thread.start()
@@ -66,8 +66,8 @@ class LoopThread:
         if not self.is_alive:
             raise BusUnavailable(LOOP_STOPPED)
         call = LoopCall(self._loop, function, *args)
-        self._waiting.add(call.future)
-        call.future.add_done_callback(self._waiting.discard)
+        self._waiting[call.future] = call
+        call.future.add_done_callback(self._waiting.pop)
         if self._has_stopped:  # The loop stopped before the call was registered.
             call.future.cancel()
         return call
@@ -77,7 +77,12 @@ class LoopThread:
         return self.start(function, *args).result()
 
     def stop(self, timeout: float) -> None:
-        """Cancel the loop's tasks and wait up to `timeout` seconds for the thread to exit."""
+        """Cancel all calls. Wait up to `timeout` seconds for their cleanup, and as long for the thread to exit."""
+        self._has_stopped = True
+        calls = self._waiting.copy()
+        for call in calls.values():
+            call.cancel()
+        wait(calls, timeout)
         with suppress(RuntimeError):  # The loop is already closed.
             self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(timeout)

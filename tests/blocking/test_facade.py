@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import threading
 import time
@@ -9,6 +10,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
+import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
@@ -138,17 +140,46 @@ def test_all_blocking_objects_share_one_thread_and_broker():
         assert [each.name for each in threading.enumerate()].count("fogactors loop") == 1
 
 
-def test_ctrl_c_cancels_the_interrupted_call():
-    """As KeyboardInterrupt in the main thread does, wherever it waits."""
-    loop, ended = current(), threading.Event()
+class ShieldedCleanup:
+    """A call that runs until it is cancelled, and then needs many iterations of the event loop to clean up."""
 
-    async def sleep() -> None:
+    def __init__(self) -> None:
+        self.started, self.finished = threading.Event(), threading.Event()
+
+    async def __call__(self) -> None:
+        try:
+            self.started.set()
+            await anyio.sleep_forever()
+        finally:
+            with anyio.CancelScope(shield=True):
+                for _ in range(100):
+                    await anyio.lowlevel.checkpoint()
+            self.finished.set()
+
+
+def test_stopping_the_loop_waits_for_shielded_cleanup():
+    loop, work = LoopThread(), ShieldedCleanup()
+    loop.start(work)
+    assert work.started.wait(10)
+    loop.stop(10)
+    assert work.finished.is_set()
+
+
+def test_ctrl_c_cancels_a_call_after_its_shielded_block():
+    loop, entered, ended = current(), threading.Event(), threading.Event()
+    proceed = asyncio.Queue[None]()
+
+    async def work() -> None:
+        with anyio.CancelScope(shield=True):
+            entered.set()
+            await proceed.get()
         try:
             await anyio.sleep_forever()
         finally:
             ended.set()
 
-    call = loop.start(sleep)
+    call = loop.start(work)
+    assert entered.wait(10)
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)  # pytest-timeout uses SIGALRM.
     threading.Timer(0.5, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1)).start()
     try:
@@ -156,6 +187,7 @@ def test_ctrl_c_cancels_the_interrupted_call():
             call.result()
     finally:
         signal.signal(signal.SIGUSR1, before)
+    loop.call(proceed.put, None)
     assert ended.wait(10)
 
 
