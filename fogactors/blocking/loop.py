@@ -23,33 +23,22 @@ import anyio
 from fogactors.bridge import LOOP_STOPPED, LoopCall, in_event_loop
 from fogactors.errors import BusUnavailable, ConfigError
 
-START_S: Final = 10.0
-"""How long the thread may take to start."""
-
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("fogactors.blocking")
 
 
 class LoopThread:
-    """A thread with an event loop. `pid`: its process; a forked process does not have the thread.
-
-    Raises:
-        BusUnavailable: the thread did not start.
-    """
+    """A thread with an event loop. `pid`: its process; a forked process does not have the thread."""
 
     def __init__(self) -> None:
         self.pid = os.getpid()
         self._has_stopped = False
         self._stopping = asyncio.Event()
         self._waiting: dict[Future[Any], LoopCall[Any]] = {}
-        ready: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=self._run, args=(ready,), name="fogactors loop", daemon=True)
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run, name="fogactors loop", daemon=True)
         self._thread.start()
-        try:
-            self._loop = ready.result(START_S)
-        except TimeoutError:
-            raise BusUnavailable(f"the thread of the event loop did not come up within {START_S:g} s") from None
 
     @property
     def is_alive(self) -> bool:
@@ -87,12 +76,10 @@ class LoopThread:
             self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(timeout)
 
-    def _run(self, ready: Future[asyncio.AbstractEventLoop]) -> None:
+    def _run(self) -> None:
         try:
-            anyio.run(self._main, ready)
+            anyio.run(self._main, backend_options={"loop_factory": lambda: self._loop})
         except BaseException as error:
-            if not ready.done():
-                ready.set_exception(error)
             _log.error("the event loop has failed: %s: %s", type(error).__name__, error)
         finally:
             self._cancel_calls()
@@ -102,8 +89,7 @@ class LoopThread:
         for future in tuple(self._waiting):  # or their callers would wait forever
             future.cancel()
 
-    async def _main(self, ready: Future[asyncio.AbstractEventLoop]) -> None:
-        ready.set_result(asyncio.get_running_loop())
+    async def _main(self) -> None:
         try:
             await self._stopping.wait()
         finally:
@@ -118,7 +104,7 @@ _inherited: list[LoopThread | None] = []
 
 
 def current() -> LoopThread:
-    """Return the loop of this process; start it at the first use. Raises as `LoopThread` and `check_thread`."""
+    """Return the loop of this process; start it at the first use. Raises as `check_thread`."""
     global _loop
     check_thread()
     with _lock:
