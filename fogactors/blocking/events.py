@@ -169,14 +169,16 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             ConfigError: there is no subscription.
             BusUnavailable: the thread of the event loop has ended.
         """
-        with self._blocking("start_consuming") as wait:
+
+        async def check(_: AsyncEventBus) -> None:
             if not self._subscriptions:
                 raise ConfigError(f"{self!r}: nothing is subscribed; call subscribe() before start_consuming()")
-            try:
-                wait.until_stopped()
-            finally:
-                self._subscriptions = []
-                self._finish(lambda bus: bus.unsubscribe_all())
+
+        async def stop(bus: AsyncEventBus) -> None:
+            self._subscriptions = []
+            await bus.unsubscribe_all()
+
+        self._serve("start_consuming", check, stop)
 
 
 def check_durable(name: str, durable: bool) -> None:

@@ -8,9 +8,9 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import fields
 from functools import update_wrapper
 from queue import Empty, SimpleQueue
@@ -37,36 +37,6 @@ T = TypeVar("T")
 
 _log: Final = logging.getLogger("fogactors.blocking")
 _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors blocking facade", default=None)
-
-
-class StopWaiter:
-    """A wait that ends by a signal, by another thread, or because its connection was closed. `what`: for the log."""
-
-    def __init__(self, what: str) -> None:
-        self.what = what
-        # Its `put` may interrupt itself, so it can be called in a signal handler. Events and conditions cannot.
-        self._reasons: SimpleQueue[str] = SimpleQueue()
-
-    def stop(self, reason: str = "asked to") -> None:
-        """End the wait, or the next one."""
-        self._reasons.put(reason)
-
-    def listening(self) -> AbstractContextManager[None]:
-        """Let signals stop it until the end of the block, which includes the drain."""
-        return stopped_by_signals(self.stop)
-
-    def until_stopped(self) -> None:
-        """Block until `stop` is called."""
-        in_main = threading.current_thread() is threading.main_thread()
-        while True:
-            try:
-                reason = self._reasons.get(timeout=None if in_main else POLL_S)
-                break
-            except Empty:
-                if not threading.main_thread().is_alive():  # Python waits for this thread
-                    reason = "the program has ended"
-                    break
-        _log.info("%s stops: %s", self.what, reason)
 
 
 def options_of(kind: type[T], given: T) -> dict[str, Any]:
@@ -150,7 +120,8 @@ class Facade(Generic[A]):
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._held: _OpenContext[A] | None = None
-        self._waits: set[StopWaiter] = set()
+        # Unlike an event or a condition, a `SimpleQueue` is safe to use in a signal handler.
+        self._waits: set[SimpleQueue[str]] = set()
         self._stop_reason: str | None = None
         self._is_disconnected = False
         _facades.add(self)
@@ -234,30 +205,33 @@ class Facade(Generic[A]):
         self._stop_reason = reason  # first: a wait that begins now checks it after joining `_waits`
         waits = tuple(self._waits)
         for wait in waits:
-            wait.stop(reason)
+            wait.put(reason)
         if waits:
             self._stop_reason = None
 
-    @contextmanager
-    def _blocking(self, what: str) -> Generator[StopWaiter]:
-        """Provide a wait that ends by signals and with the connection."""
+    def _serve(self, what: str, start: Callable[[A], Awaitable[Any]], stop: Callable[[A], Awaitable[Any]]) -> None:
+        """Call `start`, block until a signal, `stop()` or a disconnect, then call `stop`. `what` names the caller."""
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(
                 f"{self!r}: {what} in a handler would never return; call it in the main thread", code="deadlock"
             )
-        wait = StopWaiter(f"{what} of {self!r}")
-        with wait.listening():
+        wait = SimpleQueue[str]()
+        with stopped_by_signals(wait.put):
             self._waits.add(wait)
             try:
                 if self._stop_reason is not None:
-                    wait.stop(self._stop_reason)
-                    self._stop_reason = None
-                held.on_closed(lambda: wait.stop("its connection was closed"))
-                yield wait
-            except FogError:
-                if not self._was_disconnected(held):
-                    raise  # otherwise it was disconnected while it began, which is a normal end
+                    self.stop(self._stop_reason)
+                held.on_closed(lambda: wait.put("its connection was closed"))
+                held.loop.call(start, held.inner)
+                try:
+                    _log.info("%s of %r stops: %s", what, self, _wait_for_stop(wait))
+                finally:
+                    if held.error is None:
+                        held.loop.call(stop, held.inner)
+            except (FogError, RuntimeError):
+                if not self._was_disconnected(held):  # A concurrent disconnect is a normal way to stop.
+                    raise
             finally:
                 self._waits.discard(wait)
         if held.error is not None and not self._was_disconnected(held):
@@ -298,20 +272,20 @@ class Facade(Generic[A]):
                 raise self._not_connected() from error
             raise
 
-    def _finish(self, function: Callable[[A], Awaitable[object]]) -> None:
-        """Call `function` at the end of a wait, unless the object was disconnected meanwhile."""
-        held = self._held
-        if held is None or held.error is not None:
-            return
-        try:
-            held.loop.call(function, held.inner)
-        except (FogError, RuntimeError):
-            if not self._was_disconnected(held):
-                raise
-
     def _forked(self) -> None:
         self._lock = threading.RLock()
         self._waits.clear()
+
+
+def _wait_for_stop(reasons: SimpleQueue[str]) -> str:
+    """Block until there is a reason to stop, and return it."""
+    main = threading.main_thread()
+    while True:
+        try:
+            return reasons.get(timeout=None if threading.current_thread() is main else POLL_S)
+        except Empty:
+            if not main.is_alive():  # Python is waiting for this thread to exit.
+                return "the program has ended"
 
 
 def _unwrap(error: BaseException) -> BaseException:

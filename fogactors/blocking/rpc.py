@@ -78,19 +78,14 @@ class RPCServer(Facade[Session], RPCServerOptions):
             TopologyMismatch: the exchange does not exist.
             BusUnavailable, AccessRefused: as `connect`.
         """
-        with self._blocking("start") as wait:
-            server = self.ask(self._serve)
-            try:
-                wait.until_stopped()
-            finally:
-                self._finish(lambda _: server.__aexit__(None, None, None))
+        server = copy(self._server)  # The copy shares the thread limit, because a thread may outlive a connection.
 
-    async def _serve(self, session: Session) -> AsyncRPCServer:
-        server = copy(self._server)  # with the same threads: one may outlive a connection
-        server.broker = session
-        await server.__aenter__()
-        await server.start()
-        return server
+        async def start(session: Session) -> None:
+            server.broker = session
+            await server.__aenter__()
+            await server.start()
+
+        self._serve("start", start, lambda _: server.__aexit__(None, None, None))
 
 
 class RPCClient(Facade[AsyncRPCClient]):

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, TypeVar, Unpack
 
 from fogactors.blocking.events import check_durable, check_plain
@@ -108,9 +109,5 @@ class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
             ConfigError: there is no handler.
             BusUnavailable, AccessRefused: as `connect`.
         """
-        with self._blocking("start_worker") as wait:
-            self.ask(lambda queue: queue.start(concurrency=prefetch_count, drain_s=drain_s))
-            try:
-                wait.until_stopped()
-            finally:
-                self._finish(lambda queue: queue.stop())
+        start = partial(AsyncTaskQueue.start, concurrency=prefetch_count, drain_s=drain_s)
+        self._serve("start_worker", start, AsyncTaskQueue.stop)

@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
@@ -15,7 +16,6 @@ import anyio.to_thread
 import pytest
 
 from fogactors.blocking import EventBus, RPCClient, RPCServer, TaskQueue
-from fogactors.blocking.facade import StopWaiter
 from fogactors.blocking.loop import LoopThread, current
 from fogactors.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
@@ -222,21 +222,29 @@ def test_a_signal_stops_all_waits_and_signal_handlers_are_restored(number: signa
     assert signal.getsignal(number) is before
 
 
+def send_signals(server: RPCServer, *numbers: int, delay_s: float = 0) -> None:
+    """Send signals to the main thread, `delay_s` seconds after it has entered `server.start()`."""
+    eventually_sync(lambda: bool(server._waits), "it waits")
+    time.sleep(delay_s)
+    for number in numbers:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
 def test_a_signal_handler_of_the_program_is_kept():
     got: list[int] = []
-    wait = StopWaiter("a test")
+    _, _, server = facades()
 
     def handler(number: int, frame: object) -> None:
         got.append(number)
-        wait.stop()  # as a program would call stop()
+        server.stop()
 
     before = signal.signal(signal.SIGTERM, handler)
     ignored = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        with wait.listening():
-            signal.raise_signal(signal.SIGINT)  # ignored as before
-            signal.raise_signal(signal.SIGTERM)
-            wait.until_stopped()
+        with server:
+            sender = Worker(lambda: send_signals(server, signal.SIGINT, signal.SIGTERM))
+            server.start()
+            sender.end()
     finally:
         signal.signal(signal.SIGTERM, before)
         signal.signal(signal.SIGINT, ignored)
@@ -244,12 +252,9 @@ def test_a_signal_handler_of_the_program_is_kept():
 
 
 def test_a_signal_at_any_moment_of_a_wait_stops_it():
-    for delay_s in (0.0001, 0.001, 0.01):
-        wait = StopWaiter("a test")
-        with wait.listening():
-            timer = threading.Timer(delay_s, signal.pthread_kill, (threading.main_thread().ident, signal.SIGTERM))
-            began = time.monotonic()
-            timer.start()
-            wait.until_stopped()
-            assert time.monotonic() - began < 10
-            timer.join()
+    _, _, server = facades()
+    with server:
+        for delay_s in (0.0001, 0.001, 0.01):
+            sender = Worker(partial(send_signals, server, signal.SIGTERM, delay_s=delay_s))
+            server.start()
+            sender.end()
