@@ -11,7 +11,6 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
@@ -20,7 +19,7 @@ from fogactors.blocking.loop import LoopThread, current
 from fogactors.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
 from tests.support.errors import raises
-from tests.support.polling import eventually_sync
+from tests.support.polling import eventually, eventually_sync
 
 from .conftest import BlockingBackend
 from .support import Heard, Worker, assert_one_line, word
@@ -140,29 +139,19 @@ def test_all_blocking_objects_share_one_thread_and_broker():
         assert [each.name for each in threading.enumerate()].count("fogactors loop") == 1
 
 
-class ShieldedCleanup:
-    """A call that runs until it is cancelled, and then needs many iterations of the event loop to clean up."""
+def test_stopping_the_loop_waits_for_a_shielded_block():
+    loop, entered = LoopThread(), threading.Event()
 
-    def __init__(self) -> None:
-        self.started, self.finished = threading.Event(), threading.Event()
+    async def work() -> str:
+        with anyio.CancelScope(shield=True):
+            entered.set()
+            await eventually(lambda: not loop.is_alive, "the loop is stopping")
+        return "finished"
 
-    async def __call__(self) -> None:
-        try:
-            self.started.set()
-            await anyio.sleep_forever()
-        finally:
-            with anyio.CancelScope(shield=True):
-                for _ in range(100):
-                    await anyio.lowlevel.checkpoint()
-            self.finished.set()
-
-
-def test_stopping_the_loop_waits_for_shielded_cleanup():
-    loop, work = LoopThread(), ShieldedCleanup()
-    loop.start(work)
-    assert work.started.wait(10)
+    call = loop.start(work)
+    assert entered.wait(10)
     loop.stop(10)
-    assert work.finished.is_set()
+    assert call.result() == "finished"
 
 
 def test_ctrl_c_cancels_a_call_after_its_shielded_block():
