@@ -4,10 +4,12 @@ The asynchronous classes of the same names do the work, in an event loop in a th
 """
 
 from fogactors.blocking.compat.client import MessageQueueClient
-from fogactors.blocking.compat.wrappers import EventBus, RPCClient, RPCServer, TaskQueue
 from fogactors.blocking.events import BlockingSubscription as Subscription
+from fogactors.blocking.events import EventBus
 from fogactors.blocking.handle import BlockingHandle as Handle
 from fogactors.blocking.program import run
+from fogactors.blocking.rpc import RPCClient, RPCServer
+from fogactors.blocking.taskqueue import TaskQueue
 from fogactors.messaging.compat import CompatTask as Task
 from fogactors.messaging.compat import TaskStatus
 from fogactors.messaging.event import Event

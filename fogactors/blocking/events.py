@@ -11,13 +11,17 @@ import re
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
+from functools import cached_property
+from itertools import count
 from typing import Any, Final, Protocol, TypeVar, Unpack
 
+from fogactors.blocking.compat.arguments import also_accepts
+from fogactors.blocking.compat.client import MessageQueueClient, check_durable
 from fogactors.blocking.facade import Facade, options_of
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.calls import Function
 from fogactors.errors import ConfigError
-from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern
+from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern, group_queue
 from fogactors.messaging.events import EventBus as AsyncEventBus
 from fogactors.messaging.events import EventBusOptions, SubscribeOptions, Subscription
 from fogactors.wire.topology import Binding, Queue, Topology
@@ -58,6 +62,7 @@ class BlockingSubscription:
         self._bus.unsubscribe(self, forget=forget)
 
 
+@also_accepts("url", "source", "exchange", rabbitmq_url="url")
 @dataclass(eq=False, repr=False)
 class EventBus(Facade[AsyncEventBus], EventBusOptions):
     """Publishes events and subscribes to them: `with EventBus(url, source="fabrication") as bus`, or `bus.connect()`
@@ -90,6 +95,12 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         self._subscriptions = []
         return copy(self._bus)
 
+    @cached_property
+    def client(self) -> MessageQueueClient:
+        """A low-level client that shares this object's connection."""
+        return MessageQueueClient(self.url, owner=self, events_exchange=self.exchange)
+
+    @also_accepts("event_type", "data", "correlation_id")
     def publish(
         self,
         event_type: str,
@@ -113,26 +124,47 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             lambda bus: bus.publish(event_type, data, event_id=event_id, correlation_id=correlation_id, timeout=timeout)
         )
 
+    @also_accepts("pattern", "handler", "queue_name", event_pattern="pattern")
     def subscribe(
         self,
         pattern: str,
         handler: Callable[[Event[T]], Any],
+        queue_name: str | None = None,
         *,
         group: str | None = "",
         data_type: type[T] | None = None,
         **options: Unpack[SubscribeOptions],
     ) -> BlockingSubscription:
-        """Call a handler in a thread for each event whose type fits, as `fogactors.EventBus.subscribe`.
-
-        Handlers are called from now on; `start_consuming` only waits.
+        """Call a handler in a thread for each matching event, starting now. See `fogactors.EventBus.subscribe`.
 
         Args:
-            group: by default named after `source`, so that programs of one source share the events, and events wait
-                while none of them runs. `None`: events from now on, for this process alone.
+            queue_name: A queue to declare, bind to the pattern and consume. Additional handlers get separate queues,
+                named `<queue>:2` and so on, so that each handler receives every event.
+            group: By default named after `source`, so that programs with the same source share the events. With `None`,
+                the subscription is private to this process and not durable.
+
+        Returns:
+            The subscription.
+
+        Raises:
+            ConfigError: An argument is invalid, or `queue_name` is combined with `group` or `queue`.
         """
+        check_pattern(pattern)
         check_plain(handler)
         if group == "" and options.get("queue") is None:
             group = self._default_group
+            active = {each.queue: each for each in self._subscriptions}
+            first = queue_name or group_queue(group, pattern)
+            if queue_name or first in active:
+                names = (first if number == 1 else f"{first}:{number}" for number in count(1))
+                queue = next(name for name in names if name not in active or active[name].handler == handler)
+                self.client.declare_queue(queue)
+                self.client.bind_queue(queue, self.exchange, pattern)
+                if queue in active:
+                    return active[queue]
+                group, options["queue"] = None, queue
+        elif queue_name:
+            raise ConfigError(f"queue_name={queue_name!r} cannot be combined with group= or queue=")
         inner = self.ask(
             lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
         )
@@ -159,16 +191,25 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         topology = Topology(queues=(Queue(name),), bindings=(Binding(self.exchange, pattern, name),))
         self.ask(lambda bus: bus.session.bus.declare(topology))
 
-    def start_consuming(self) -> None:
+    def start_consuming(self, queue_name: str | None = None) -> None:
         """Block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`, while handlers are called.
 
         Then all subscriptions of this bus end (groups keep their queues), running handlers may finish within 10 s, and
         it returns. The bus can still publish.
 
+        Args:
+            queue_name: Consume only this queue. The other queues keep their events.
+
         Raises:
-            ConfigError: there is no subscription.
+            ConfigError: There is no subscription, or none to `queue_name`.
             BusUnavailable: the thread of the event loop has ended.
         """
+        if queue_name:
+            others = [each for each in self._subscriptions if not f"{each.queue}:".startswith(f"{queue_name}:")]
+            if others == self._subscriptions:
+                raise ConfigError(f"{self!r} has no subscription to queue {queue_name!r}; call subscribe() first")
+            for subscription in others:
+                subscription.unsubscribe()
 
         async def check(_: AsyncEventBus) -> None:
             if not self._subscriptions:
@@ -179,15 +220,6 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             await bus.unsubscribe_all()
 
         self._serve("start_consuming", check, stop)
-
-
-def check_durable(name: str, durable: bool) -> None:
-    """Check the arguments of `declare_queue`. Raises `ConfigError`."""
-    if not name or not durable:
-        raise ConfigError(
-            f"cannot declare queue {name!r}: it needs a name and durable=True, because queues are replicated; "
-            "for events from now on use subscribe(..., group=None)"
-        )
 
 
 def check_plain(handler: Callable[..., Any]) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import Any, Generic, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Generic, Self, TypeVar, cast, overload
 
+from fogactors.blocking.facade import Facade
 from fogactors.messages import TaskResult
 from fogactors.store.flows import StepStatus
 from fogactors.tasks.client import handle as tasks
@@ -15,19 +16,13 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-class TaskFacade(Protocol):
-    """A blocking object that can ask for tasks."""
-
-    def ask(self, function: Callable[[tasks.TaskClient], Awaitable[T]]) -> T: ...
-
-
 class BlockingHandle(str, Generic[R]):
     """A submitted task: its id, as text, with methods. They do and raise what those of `fogactors.Handle` do."""
 
-    _facade: TaskFacade
+    _facade: Facade[Any]
     _handle: tasks.Handle[R]
 
-    def __new__(cls, facade: TaskFacade, handle: tasks.Handle[R]) -> Self:
+    def __new__(cls, facade: Facade[Any], handle: tasks.Handle[R]) -> Self:
         self = super().__new__(cls, handle.id)
         self._facade = facade
         self._handle = handle

@@ -11,14 +11,18 @@ with RPCClient("amqp://kitty:changeme@localhost:5672/") as client:
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from copy import copy
-from dataclasses import dataclass
-from typing import Any, TypeVar, overload
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final, TypeVar, overload
 
+from fogactors import errors
+from fogactors.blocking.compat.arguments import also_accepts
+from fogactors.blocking.compat.client import ClientMixin
 from fogactors.blocking.events import check_plain
-from fogactors.blocking.facade import Facade, options_of
+from fogactors.blocking.facade import options_of
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.messaging.rpc_client import RPCClient as AsyncRPCClient
@@ -27,12 +31,25 @@ from fogactors.messaging.rpc_server import RPCServerOptions
 from fogactors.messaging.session import Session
 from fogactors.wire.topology import RPC
 
+SERVER_START_S: Final = 2.0
+"""How long a call waits for a server. Older programs start a server in a thread and call it immediately."""
+RETRY_S: Final = 0.05
+
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 
 
+class NoSuchService(errors.NoSuchService, TimeoutError):
+    """A `NoSuchService` that is also a `TimeoutError`, which the older library raised."""
+
+
+class CallTimeout(errors.CallTimeout, TimeoutError):
+    """A `CallTimeout` that is also a `TimeoutError`, which the older library raised."""
+
+
+@also_accepts("url", "service", rabbitmq_url="url", queue_name="service")
 @dataclass(eq=False, repr=False)
-class RPCServer(Facade[Session], RPCServerOptions):
+class RPCServer(ClientMixin[Session], RPCServerOptions):
     """A service: one function that other programs can call. `connect()`, `register_handler(fn)`, `start()`.
 
     Args:
@@ -56,6 +73,12 @@ class RPCServer(Facade[Session], RPCServerOptions):
     def _create(self) -> AbstractAsyncContextManager[Session]:
         return Session.open(broker_url(self.url), self.name or self.service, timeout=self.connect_timeout_s)
 
+    @property
+    def queue_name(self) -> str:
+        """An alias of `service`."""
+        return self.service
+
+    @also_accepts("fn", handler="fn")
     def register_handler(self, fn: F) -> F:
         """Let a plain function answer, in threads; docs/messaging.md says which types it can have.
 
@@ -68,16 +91,21 @@ class RPCServer(Facade[Session], RPCServerOptions):
     handler = register_handler
     """The same as a decorator: `@server.handler`."""
 
-    def start(self) -> None:
+    def start(self, prefetch_count: int | None = None) -> None:
         """Serve, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
         Then waiting requests go back, running ones may finish within `drain_s`, and it returns.
 
+        Args:
+            prefetch_count: The number of requests to handle concurrently; overrides `concurrency`.
+
         Raises:
-            ConfigError: there is no handler.
+            ConfigError: There is no handler, or `prefetch_count` is invalid.
             TopologyMismatch: the exchange does not exist.
             BusUnavailable, AccessRefused: as `connect`.
         """
+        if prefetch_count is not None and prefetch_count != self._server.concurrency:
+            self._server = self._server.with_concurrency(prefetch_count)
         server = copy(self._server)  # The copy shares the thread limit, because a thread may outlive a connection.
 
         async def start(session: Session) -> None:
@@ -88,7 +116,9 @@ class RPCServer(Facade[Session], RPCServerOptions):
         self._serve("start", start, lambda _: server.__aexit__(None, None, None))
 
 
-class RPCClient(Facade[AsyncRPCClient]):
+@also_accepts("url", rabbitmq_url="url")
+@dataclass(eq=False, repr=False)
+class RPCClient(ClientMixin[AsyncRPCClient]):
     """Calls services: `with RPCClient(url) as client`. Threads may share it, and do not wait for each other.
 
     Args:
@@ -98,31 +128,30 @@ class RPCClient(Facade[AsyncRPCClient]):
         connect_timeout_s: seconds to wait for the broker.
     """
 
-    def __init__(
-        self,
-        url: str | None = None,
-        *,
-        name: str = "",
-        exchange: str = RPC,
-        connect_timeout_s: float = CONNECT_TIMEOUT_S,
-    ) -> None:
+    url: str | None = None
+    _: KW_ONLY
+    name: str = ""
+    exchange: str = RPC
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
+
+    def __post_init__(self) -> None:
         super().__init__()
-        self.url = url
-        name = name or program_name()
-        self._client = AsyncRPCClient(
-            broker_url(url), name=name, exchange=exchange, connect_timeout_s=connect_timeout_s
-        )
+        self.name = self.name or program_name()
+        self._url = broker_url(self.url)
 
     def __repr__(self) -> str:
-        return f"RPCClient {self._client.name}"
+        return f"RPCClient {self.name}"
 
     def _create(self) -> AsyncRPCClient:
-        return copy(self._client)
+        return AsyncRPCClient(
+            self._url, name=self.name, exchange=self.exchange, connect_timeout_s=self.connect_timeout_s
+        )
 
     @overload
     def call(self, service: str, request: Any, timeout: float = 30.0) -> Any: ...
     @overload
     def call(self, service: str, request: Any, timeout: float = 30.0, *, returns: type[T]) -> T: ...
+    @also_accepts("service", "request", "timeout", queue_name="service")
     def call(self, service: str, request: Any, timeout: float = 30.0, *, returns: Any = None) -> Any:
         """Call a service and return its answer, as `fogactors.RPCClient.call`.
 
@@ -132,4 +161,16 @@ class RPCClient(Facade[AsyncRPCClient]):
             timeout: seconds in all, the wait for a connection included.
             returns: the type of the answer, which is checked.
         """
-        return self.ask(lambda client: client.call(service, request, timeout=timeout, returns=returns))
+        started, waited = time.monotonic(), 0.0
+        while True:
+            try:
+                return self.ask(
+                    lambda client, left=timeout - waited: client.call(service, request, timeout=left, returns=returns)
+                )
+            except errors.CallTimeout as error:
+                raise CallTimeout(*error.args) from None
+            except errors.NoSuchService as error:  # The request was not delivered, so a retry is safe.
+                time.sleep(RETRY_S)
+                waited = time.monotonic() - started
+                if waited + RETRY_S >= min(timeout, SERVER_START_S):
+                    raise NoSuchService(*error.args, code=error.code) from None

@@ -16,8 +16,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, Unpack
 
-from fogactors.blocking.events import check_durable, check_plain
-from fogactors.blocking.facade import Facade, like, options_of
+from fogactors.blocking.compat.arguments import also_accepts
+from fogactors.blocking.compat.client import ClientMixin, check_durable
+from fogactors.blocking.events import check_plain
+from fogactors.blocking.facade import like, options_of
 from fogactors.blocking.handle import BlockingHandle
 from fogactors.blocking.program import broker_url
 from fogactors.messaging.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
@@ -28,8 +30,9 @@ from fogactors.wire.work import work_topology
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+@also_accepts("url", "name", "exchange", rabbitmq_url="url", queue_name="name")
 @dataclass(eq=False, repr=False)
-class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
+class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
     """A queue of tasks: `connect()`, then `submit` to it, or `register_handler` and `start_worker`.
 
     Args:
@@ -53,8 +56,14 @@ class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
     def _create(self) -> AsyncTaskQueue:
         return copy(self._queue)  # with the same handlers, also those that are registered later
 
+    @property
+    def queue_name(self) -> str:
+        """An alias of `name`."""
+        return self.name
+
     # -- submitting
 
+    @also_accepts("task_type", "data", "priority", "max_retries", "time_limit", timeout_seconds="time_limit")
     @like(AsyncTaskQueue.submit)
     def submit(self, *args: Any, **options: Any) -> BlockingHandle[Any]:
         return BlockingHandle(self, self.ask(lambda queue: queue.submit(*args, **options)))
@@ -66,6 +75,8 @@ class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
     def size(self) -> int:
         """Return how many tasks wait, without delayed ones and those that a worker has fetched."""
         return self.ask(lambda queue: queue.size())
+
+    get_queue_size = size
 
     def declare_queue(self, name: str, durable: bool = True) -> None:
         """Declare a task queue on the same exchange, as opening it does.

@@ -1,4 +1,4 @@
-"""The task record of the older messaging library. `fogactors.blocking.compat` has the rest of its API."""
+"""The task record of the older messaging library. `fogactors.blocking` has the rest of its API."""
 
 from __future__ import annotations
 

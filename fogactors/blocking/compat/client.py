@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cached_property
 from itertools import count
 from queue import Empty, SimpleQueue
 from types import SimpleNamespace
@@ -16,7 +17,6 @@ from uuid import uuid4
 from msgspec import Raw
 
 from fogactors import messages
-from fogactors.blocking.events import check_durable
 from fogactors.blocking.facade import POLL_S, Facade
 from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import Bus, Delivery, Message
@@ -354,6 +354,17 @@ class PikaChannel:
         self.is_consuming = False
 
 
+class ClientMixin(Facade[T]):
+    """A facade with the older library's `client` attribute."""
+
+    url: str | None
+
+    @cached_property
+    def client(self) -> MessageQueueClient:
+        """A low-level client that shares this object's connection."""
+        return MessageQueueClient(self.url, owner=self)
+
+
 class _Connection(Facade[Session]):
     """The connection of a standalone client."""
 
@@ -380,6 +391,15 @@ class _Consumer(ConsumerActor):
             while True:
                 self._inbox.get_nowait()
         await self.consume(self._queue, self._inbox.put, self._prefetch)
+
+
+def check_durable(name: str, durable: bool) -> None:
+    """Check the arguments of `declare_queue`. Raises `ConfigError`."""
+    if not name or not durable:
+        raise ConfigError(
+            f"cannot declare queue {name!r}: it needs a name and durable=True, because queues are replicated; "
+            "for events from now on use subscribe(..., group=None)"
+        )
 
 
 def _to_json(value: Any) -> bytes:

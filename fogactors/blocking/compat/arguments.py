@@ -1,0 +1,41 @@
+"""Support for the older library's parameter names and order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def also_accepts(*positional: str, **aliases: str) -> Callable[[F], F]:
+    """Decorate a method or class so that it also accepts the older library's arguments.
+
+    Args:
+        positional: The parameters that can be passed by position, in order.
+        aliases: The current name for each old keyword.
+    """
+
+    def decorate(method: Any) -> Any:
+        if isinstance(method, type):
+            method.__init__ = decorate(method.__init__)
+            return method
+
+        @wraps(method)
+        def wrapper(self: object, *args: Any, **kwargs: Any) -> Any:
+            if len(args) > len(positional):
+                raise TypeError(
+                    f"{method.__qualname__}() takes {len(positional)} positional arguments, not {len(args)}"
+                )
+            arguments = dict(zip(positional, args, strict=False))
+            for keyword, value in kwargs.items():
+                name = aliases.get(keyword, keyword)
+                if name in arguments:
+                    raise TypeError(f"{method.__qualname__}() got multiple values for argument {name!r}")
+                arguments[name] = value
+            return method(self, **arguments)
+
+        return wrapper
+
+    return decorate
