@@ -23,7 +23,8 @@ from fogactors.calls import Function
 from fogactors.errors import ConfigError
 from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern, group_queue
 from fogactors.messaging.events import EventBus as AsyncEventBus
-from fogactors.messaging.events import EventBusOptions, SubscribeOptions, Subscription
+from fogactors.messaging.events import EventBusOptions, SubscribeOptions
+from fogactors.messaging.subscriber import Subscription
 from fogactors.wire.topology import Binding, Queue, Topology
 
 PERSISTENT: Final = 2
@@ -48,10 +49,9 @@ class BlockingSubscription:
         stats: counts of this process since it subscribed.
     """
 
-    def __init__(self, bus: EventBus, inner: Subscription, handler: Callable[..., Any]) -> None:
+    def __init__(self, bus: EventBus, inner: Subscription) -> None:
         self.pattern, self.group, self.queue, self.stats = inner.pattern, inner.group, inner.queue, inner.stats
         self.inner = inner
-        self.handler = handler
         self._bus = bus
 
     def __repr__(self) -> str:
@@ -157,7 +157,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             first = queue_name or group_queue(group, pattern)
             if queue_name or first in active:
                 names = (first if number == 1 else f"{first}:{number}" for number in count(1))
-                queue = next(name for name in names if name not in active or active[name].handler == handler)
+                queue = next(name for name in names if name not in active or active[name].inner.handler == handler)
                 self.client.declare_queue(queue)
                 self.client.bind_queue(queue, self.exchange, pattern)
                 if queue in active:
@@ -168,7 +168,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         inner = self.ask(
             lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
         )
-        subscription = BlockingSubscription(self, inner, handler)
+        subscription = BlockingSubscription(self, inner)
         self._subscriptions.append(subscription)
         return subscription
 

@@ -2,7 +2,7 @@
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.messaging.event import Event
-from fogactors.messaging.events import EVENT_RETRY, EventBus, Subscription
+from fogactors.messaging.events import EVENT_RETRY, EventBus
 from fogactors.messaging.log_events import (
     EventDeadLettered,
     EventGroupFull,
@@ -13,7 +13,7 @@ from fogactors.messaging.log_events import (
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
-from fogactors.messaging.subscriber import EventStats
+from fogactors.messaging.subscriber import EventStats, Subscription
 from fogactors.messaging.taskqueue import TASK_RETRY, QueueTask, TaskQueue
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.retry import PermanentError, RetryableError

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 from anyio.abc import TaskGroup
@@ -17,11 +18,10 @@ from fogactors.calls import release_locals
 from fogactors.core import StopRequested
 from fogactors.core.failure import failure_of
 from fogactors.core.signals import ctrl_c_raises
+from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, leaves
 from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.threads import ThreadPool
-
-T = TypeVar("T")
+from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
 
 class ConcurrentConsumer(ConsumerActor):
@@ -57,15 +57,16 @@ class ConcurrentConsumer(ConsumerActor):
         """Run a job beside the mailbox; a stop waits for it."""
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
-    async def limited(self, seconds: float, work: Awaitable[T]) -> T | None:
-        """Run a function of the user as a part of a job. Return its result, or `None` if it takes longer than
-        `seconds`."""
+    async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:
+        """Call a handler from a job, in the thread of `slot` if there is one. Return its result or `TIMED_OUT`."""
         job = asyncio.current_task()
         try:
             with anyio.move_on_after(seconds) as scope:
                 self._working.add(scope)
                 try:
-                    return await work
+                    value = call() if slot is None else await slot(call)
+                    # A plain function, such as a lambda, may return an awaitable too.
+                    return await value if inspect.isawaitable(value) else value
                 except BaseException as error:
                     release_locals(error)
                     raise
@@ -73,7 +74,7 @@ class ConcurrentConsumer(ConsumerActor):
                     self._working.discard(scope)
                     if self._jobs.is_closed:  # it may have caught our cancellation, and done half of its work
                         raise asyncio.CancelledError
-            return None
+            return TIMED_OUT
         finally:
             if job is not None and job.cancelling() and not self._jobs.is_closed:
                 with suppress(asyncio.CancelledError):

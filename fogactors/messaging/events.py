@@ -31,14 +31,14 @@ from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, To
 from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
-from fogactors.messaging.subscriber import Deduplicator, EventHandler, EventStats, SubscriptionSpec, child
+from fogactors.messaging.subscriber import Deduplicator, Subscription, child
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import causation_id, sending
 from fogactors.tasks.tracing import correlation_id as current_correlation
 from fogactors.wire.codec import encode
-from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH, Binding, Exchange, Queue, Topology
+from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH, Exchange, Topology
 from fogactors.wire.url import MEMORY
 
 T = TypeVar("T")
@@ -52,29 +52,6 @@ EXTRA_PREFETCH: Final = 9
 """Events that are fetched beyond those that are handled, so that the next one is there when one is done."""
 FORGET_S: Final = 20.0
 """How long to wait for retries to return before their queue is deleted."""
-
-
-@dataclass(frozen=True, eq=False)
-class Subscription:
-    """What `EventBus.subscribe` returns.
-
-    Attributes:
-        queue: its name at the broker; empty without a group.
-        is_ours: whether the bus has declared the queue.
-        stats: counts of this process since it subscribed.
-    """
-
-    bus: EventBus = field(repr=False)
-    id: str = field(repr=False)
-    pattern: str
-    group: str | None
-    queue: str = field(repr=False)
-    is_ours: bool = field(repr=False)
-    stats: EventStats = field(repr=False)
-
-    async def unsubscribe(self, *, forget: bool = False) -> None:
-        """End the subscription; see `EventBus.unsubscribe`."""
-        await self.bus.unsubscribe(self, forget=forget)
 
 
 class SubscribeOptions(TypedDict, total=False):
@@ -269,32 +246,29 @@ class EventBus(Connected, EventBusOptions):
         prefetch = concurrency + EXTRA_PREFETCH if prefetch is None else prefetch
         _check_load(concurrency, prefetch, timeout)
         name = queue or (group_queue(group, pattern) if group is not None else "")
-        is_ours = queue is None and group is not None
-        binding = Binding(self.exchange, pattern, name)
-        spec = SubscriptionSpec(
+        id_ = name or f"{pattern} {next(self._numbers)}"
+        subscription = Subscription(
+            bus=self,
+            id=id_,
+            pattern=pattern,
+            group=group,
             queue=name,
-            handler=EventHandler(handler, data_type, timeout, concurrency),
+            is_ours=queue is None and group is not None,
+            handler=handler,
+            data_type=data_type,
             retry=retry,
             concurrency=concurrency,
             prefetch=prefetch,
+            timeout=timeout,
             seen=Deduplicator(f"event {name}", self.dedup_window_s, self._store if name else None),
-            source=self.source,
-            topology=Topology(queues=(Queue(name),), bindings=(binding,)) if is_ours else Topology(),
-            bindings=((self.exchange, pattern),),
-            max_length=0 if queue is not None else self.max_length,
-            depth_poll_s=self.depth_poll_s,
-            unknown_for_s=self.unknown_for_s or 0.0,
-            drain_s=self.session.timings.event_drain_s,
-            publish_timeout_s=self.publish_timeout_s,
         )
-        id_ = name or f"{pattern} {next(self._numbers)}"
         try:
-            await self.session.start(child(id_, self.session.bus, spec), timeout=self.connect_timeout_s)
+            await self.session.start(child(subscription), timeout=self.connect_timeout_s)
         except SpecError as error:
             raise SpecError(
                 f"{self.source} reads {name} already; one event bus reads a queue once", code="duplicate"
             ) from error
-        subscription = self._subscriptions[id_] = Subscription(self, id_, pattern, group, name, is_ours, spec.stats)
+        self._subscriptions[id_] = subscription
         return subscription
 
     async def unsubscribe(self, subscription: Subscription, *, forget: bool = False) -> None:

@@ -17,10 +17,9 @@ default exchange, and so to every queue.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -33,9 +32,10 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason, release_locals
+from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
+from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import (
     BusError,
     ConfigError,
@@ -387,31 +387,29 @@ class _ServerActor(ConcurrentConsumer):
                 return not self.is_stopping
         join(request.correlation_id or request.id, request.id)
         with handling(request, request.service) as record_error:
-            result_codec = await self.limited(deadline - self.ctx.now(), self._run(request, call, slot))
-            if not isinstance(result_codec, Raw):
-                record_error(result_codec or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
-        if result_codec is None:
+            outcome = await self._run(request, self.call_handler(call, slot, deadline - self.ctx.now()))
+            if not isinstance(outcome, Raw):
+                record_error(outcome or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
+        if outcome is None:
             self._dropped(request, "late")
         else:
-            await self._reply(request, result_codec, deadline - self.ctx.now())
+            await self._reply(request, outcome, deadline - self.ctx.now())
         return True
 
-    async def _run(self, request: RpcRequest, call: Callable[[], Any], slot: ThreadSlot | None) -> Raw | ErrorInfo:
+    async def _run(self, request: RpcRequest, call: Awaitable[Any]) -> Raw | ErrorInfo | None:
+        """Return the handler's encoded result or its error, or `None` if it timed out."""
         try:
-            value = call() if slot is None else await slot(call)
-            if inspect.isawaitable(value):  # of an async function, or of a lambda around one
-                value = await value
+            value = await call
         except BaseException as error:
             failure = self.failure_of(error)
             if failure is None:
                 raise
             info = error_info(failure)
-            release_locals(error)
             del failure  # It forms a reference cycle with this frame.
             self._failed(request, brief(info), info.traceback)
             return info
         try:
-            return Raw(self._handler.result_codec.encode_result(value))
+            return None if value is TIMED_OUT else Raw(self._handler.result_codec.encode_result(value))
         except BAD_VALUE as error:
             text = f"{self._handler.name} was carried out, but its answer cannot be sent: {reason(error)}"
             self._failed(request, text)
@@ -428,11 +426,11 @@ class _ServerActor(ConcurrentConsumer):
         )
         await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=error_info(error).message), MIN_REPLY_S)
 
-    async def _reply(self, request: RpcRequest, result_codec: Raw | ErrorInfo, left: float) -> None:
+    async def _reply(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> None:
         if not request.reply_to:
             return self._dropped(request, "malformed")
         try:
-            await self._send(request, result_codec, left)
+            await self._send(request, outcome, left)
         except MessageTooLarge as error:
             self._failed(request, f"MessageTooLarge: {error}")
             text = f"{self._handler.name} was carried out, but its answer is too large"
@@ -442,12 +440,12 @@ class _ServerActor(ConcurrentConsumer):
             self._dropped(request, "unsent")
         return None
 
-    async def _send(self, request: RpcRequest, result_codec: Raw | ErrorInfo, left: float) -> None:
-        is_error = isinstance(result_codec, ErrorInfo)
+    async def _send(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> None:
+        is_error = isinstance(outcome, ErrorInfo)
         reply = RpcReply(
             id=request.id,
-            value=None if is_error else result_codec,
-            error=replace(result_codec, traceback=None) if is_error else None,  # the caller may be a stranger
+            value=None if is_error else outcome,
+            error=replace(outcome, traceback=None) if is_error else None,  # the caller may be a stranger
             server=self._session.name,
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,

@@ -16,14 +16,14 @@ connection: then a retry waits here, and an event that is given up is dropped.
 
 from __future__ import annotations
 
-import inspect
 import math
 import secrets
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.core import ChildSpec
+from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
 from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
@@ -47,7 +48,10 @@ from fogactors.tasks.tracing import handling, join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.codec import amend, decode
-from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Topology, retry_exchange
+from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Binding, Queue, Topology, retry_exchange
+
+if TYPE_CHECKING:
+    from fogactors.messaging.events import EventBus
 
 SUSPECT: Final = 2
 """After so many deliveries without an end an event is handled alone: it may have crashed its process."""
@@ -59,61 +63,6 @@ MAX_SEEN: Final = 100_000
 """Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""
 STORE_TIMEOUT_S: Final = 0.5
 """The timeout of a duplicate check. It is short because it delays the event."""
-
-
-class EventHandler:
-    """A function that handles events, plain or `async`.
-
-    Args:
-        fn: takes one `Event`.
-        data_type: the type of the event's data; by default what the annotation says (`event: Event[PrintStarted]`).
-        timeout: seconds of one run.
-        concurrency: how many threads may run a plain function at the same time.
-
-    Raises:
-        ConfigError: the function cannot take one event, or its data has no JSON form.
-    """
-
-    def __init__(self, fn: Callable[[Any], Any], data_type: Any, timeout: float, concurrency: int) -> None:
-        function = Function(fn)
-        function.subject = f"{function.name} cannot handle events"
-        self.name = function.name
-        self.is_async = function.is_async
-        self.timeout = timeout
-        self.threads = ThreadLimiter(concurrency)
-        self._fn = fn
-        self._data = function.data_decoder(Event, data_type)
-        self._data.ready()
-
-    def decode(self, wire: EventMessage) -> Event[Any]:
-        """Return the event as the function takes it. Raises `WireError` when its data is of another type."""
-        try:
-            data = self._data.decode(wire.data)
-        except BAD_VALUE as error:
-            text = f"event {wire.event_type}: its data does not fit {self.name}: {reason(error)}"
-            raise WireError(text) from error
-        return Event(
-            event_id=wire.event_id,
-            event_type=wire.event_type,
-            timestamp=wire.timestamp,
-            source=wire.source,
-            data=data,
-            correlation_id=wire.correlation_id,
-            causation_id=wire.causation_id,
-            attempt=wire.attempt,
-        )
-
-    async def run(self, event: Event[Any], slot: ThreadSlot | None) -> Literal[True]:
-        """Call the function: in the thread of `slot`, or in the event loop. Raises what it raises."""
-        returned = self._fn(event) if slot is None else await slot(partial(self._fn, event))
-        if inspect.isawaitable(returned):  # of an async function, or of a lambda around one
-            await returned
-        return True
-
-    def late(self, slot: ThreadSlot | None) -> TimeLimitExceeded:
-        """Return the error of a run that took too long."""
-        still_running = "" if slot is None else "; it is a thread and cannot be stopped, so it may still run"
-        return TimeLimitExceeded(f"{self.name} ran longer than {self.timeout:g} s{still_running}")
 
 
 class Deduplicator:
@@ -214,42 +163,73 @@ class EventStats:
     retries_until: float = -math.inf
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SubscriptionSpec:
-    """A subscription. It outlives its actor, which ends with the connection.
+@dataclass(eq=False, repr=False, kw_only=True)
+class Subscription:
+    """A subscription created by `EventBus.subscribe`. It outlives its actor, which restarts after each reconnect.
 
     Attributes:
-        queue: the group's; empty without a group, then the actor opens a queue of its own.
-        bindings: exchange and key of each binding of such a queue.
-        topology: what is declared before the queue is read.
+        queue: The name of the durable queue. If it is empty, the actor opens an exclusive queue.
+        is_ours: Whether the bus declares the durable queue.
+        stats: This process's counts since it subscribed.
+
+    Raises:
+        ConfigError: The handler does not accept one event, or its data type has no JSON form.
     """
 
+    bus: EventBus
+    id: str
+    pattern: str
+    group: str | None
     queue: str
-    handler: EventHandler
+    is_ours: bool
+    handler: Callable[[Any], Any]
+    data_type: Any
     retry: RetryPolicy
     concurrency: int
     prefetch: int
+    timeout: float
     seen: Deduplicator
-    source: str
-    topology: Topology
-    bindings: tuple[tuple[str, str], ...]
-    max_length: int
-    depth_poll_s: float
-    publish_timeout_s: float
-    unknown_for_s: float
-    drain_s: float
     stats: EventStats = field(default_factory=EventStats)
 
+    def __post_init__(self) -> None:
+        self.function = Function(self.handler)
+        self.function.subject = f"{self.function.name} cannot handle events"
+        self.threads = ThreadLimiter(self.concurrency)
+        self._data = self.function.data_decoder(Event, self.data_type)
+        self._data.ready()
 
-class _CheckDepth:
-    """Check how many events wait."""
+    def __repr__(self) -> str:
+        return f"Subscription(pattern={self.pattern!r}, group={self.group!r})"
+
+    async def unsubscribe(self, *, forget: bool = False) -> None:
+        """Stop the subscription; see `EventBus.unsubscribe`."""
+        await self.bus.unsubscribe(self, forget=forget)
+
+    def decode(self, wire: EventMessage) -> Event[Any]:
+        """Return the event as the function takes it. Raises `WireError` when its data is of another type."""
+        try:
+            data = self._data.decode(wire.data)
+        except BAD_VALUE as error:
+            text = f"event {wire.event_type}: its data does not fit {self.function.name}: {reason(error)}"
+            raise WireError(text) from error
+        return Event(
+            event_id=wire.event_id,
+            event_type=wire.event_type,
+            timestamp=wire.timestamp,
+            source=wire.source,
+            data=data,
+            correlation_id=wire.correlation_id,
+            causation_id=wire.causation_id,
+            attempt=wire.attempt,
+        )
 
 
 class Subscriber(ConcurrentConsumer):
     """Reads the queue of a subscription for as long as the connection lives."""
 
-    def __init__(self, bus: Bus, spec: SubscriptionSpec) -> None:
-        super().__init__(bus, spec.drain_s)
+    def __init__(self, bus: Bus, spec: Subscription, drain_s: float) -> None:
+        super().__init__(bus, drain_s)
+        self._options = spec.bus
         self._spec = spec
         self._queue = spec.queue
         self._slots = anyio.Semaphore(spec.concurrency)
@@ -259,32 +239,29 @@ class Subscriber(ConcurrentConsumer):
         self._in_progress: dict[str, anyio.Event] = {}
 
     async def on_start(self) -> None:
-        spec = self._spec
-        if spec.queue:
-            await self.bus.declare(spec.topology)
-        else:
+        spec, exchange = self._spec, self._options.exchange
+        if spec.is_ours:
+            binding = Binding(exchange, spec.pattern, spec.queue)
+            await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
+        elif not spec.queue:
             # With a limit, or a slow subscriber could fill the broker's memory.
-            name = f"{LIVE_PREFIX}{secrets.token_hex(8)}"
-            self._queue = await self.bus.open_exclusive(name, spec.bindings, max_length=spec.max_length)
+            name, limit = f"{LIVE_PREFIX}{secrets.token_hex(8)}", self._options.max_length
+            self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
         await self.consume(self._queue, self.put, spec.prefetch)
-        if spec.max_length:
-            self.ctx.send_every(spec.depth_poll_s, _CheckDepth())
 
-    async def on_message(self, message: Delivery | _CheckDepth) -> None:
-        if isinstance(message, _CheckDepth):
-            await self._check_depth()
-        else:
-            self.start_job(self._work, message)
+    async def on_message(self, message: Delivery) -> None:
+        self.start_job(self._work, message)
 
-    async def _check_depth(self) -> None:
-        try:
-            ready = (await self.bus.inspect(self._queue)).ready
-        except BusError:
-            return
-        if ready >= self._spec.max_length:
-            self._spec.stats.full = total = self._spec.stats.full + 1
-            if total & (total - 1) == 0:
-                self.ctx.emit(EventGroupFull(at=utc_now(), queue=self._queue, ready=ready, total=total))
+    async def background(self) -> None:
+        """Report a full queue, unless the application declared it, in which case its limit is unknown."""
+        spec, limit = self._spec, self._options.max_length
+        while limit and (spec.is_ours or not spec.queue):
+            await anyio.sleep(self._options.depth_poll_s)
+            with suppress(BusError):
+                if (ready := (await self.bus.inspect(self._queue)).ready) >= limit:
+                    spec.stats.full = total = spec.stats.full + 1
+                    if total & (total - 1) == 0:
+                        self.ctx.emit(EventGroupFull(at=utc_now(), queue=self._queue, ready=ready, total=total))
 
     # -- one event
 
@@ -315,13 +292,13 @@ class Subscriber(ConcurrentConsumer):
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
-            return await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._spec.source))
+            return await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._options.source))
         try:
             await self._handle_once(delivery, wire, start_by, crashes)
         except BusError:
             raise
         except Exception as error:  # a fault of ours: it ends this event, and not the subscription
-            await self._reject(delivery, unhandled(delivery, error, utc_now(), self._spec.source))
+            await self._reject(delivery, unhandled(delivery, error, utc_now(), self._options.source))
         return None
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float, crashes: int) -> None:
@@ -345,26 +322,27 @@ class Subscriber(ConcurrentConsumer):
 
     def _start_deadline(self) -> float:
         """Return when a run must begin at the latest, so that the broker does not take the event back during it."""
-        return anyio.current_time() + longest_s() - self._spec.handler.timeout
+        return anyio.current_time() + longest_s() - self._spec.timeout
 
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
-        handler = self._spec.handler
+        spec = self._spec
         try:
-            event = handler.decode(wire)
+            event = spec.decode(wire)
         except WireError as error:
             return await self._republish_unknown(delivery, wire, str(error))
         slot: ThreadSlot | None = None
-        if not handler.is_async:
+        if not spec.function.is_async:
             # A thread that exceeded its time may still have the slot. This wait is no part of the next run's time.
             with self.waiting(start_by - anyio.current_time()) as waiting:
-                slot = await handler.threads.acquire(self.pool, wire.event_id)
+                slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
                 return None if self.is_stopping else await self._postpone(delivery, wire)
         with handling(wire, self._queue) as record_error:
             try:
                 join(event.correlation_id or event.event_id, event.event_id)
-                if not await self.limited(handler.timeout, handler.run(event, slot)):
-                    raise handler.late(slot)
+                if await self.call_handler(partial(spec.handler, event), slot, spec.timeout) is TIMED_OUT:
+                    note = "" if slot is None else "; it is a thread and cannot be stopped, so it may still run"
+                    raise TimeLimitExceeded(f"{spec.function.name} ran longer than {spec.timeout:g} s{note}")
             except Skip:
                 pass
             except BaseException as error:
@@ -400,7 +378,7 @@ class Subscriber(ConcurrentConsumer):
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
         """Delay an event that another version of the handler may accept, without counting an attempt."""
-        timeout_s = self._spec.unknown_for_s
+        timeout_s = self._options.unknown_for_s or 0.0
         if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
             return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
@@ -414,7 +392,7 @@ class Subscriber(ConcurrentConsumer):
     async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
         """Return an event to the group without an attempt: threads that exceeded their time keep all slots here, but
         another process may have one."""
-        error = TimeLimitExceeded(f"no thread was free for it: calls of {self._spec.handler.name} do not end")
+        error = TimeLimitExceeded(f"no thread was free for it: calls of {self._spec.function.name} do not end")
         if not self._spec.queue:
             return await self._fail_permanently(delivery, wire, "time_limit", error_info(error))
         await self._retry_later(delivery, wire, RETRY_STEPS_S[0], wire.attempt)
@@ -472,7 +450,7 @@ class Subscriber(ConcurrentConsumer):
             error=error,
             name=wire.event_type,
             attempts=wire.attempt,
-            worker=self._spec.source,
+            worker=self._options.source,
             origin=self._queue,
             first=wire.timestamp,
             last=utc_now(),
@@ -500,7 +478,7 @@ class Subscriber(ConcurrentConsumer):
         await self._ack(delivery)
 
     async def _publish(self, publish: Callable[..., Awaitable[None]]) -> None:
-        await retry_publish(self.bus, partial(publish, timeout=self._spec.publish_timeout_s))
+        await retry_publish(self.bus, partial(publish, timeout=self._options.publish_timeout_s))
 
     def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {
@@ -513,11 +491,13 @@ class Subscriber(ConcurrentConsumer):
         }
 
 
-def child(id: str, bus: Bus, spec: SubscriptionSpec) -> ChildSpec:  # noqa: A002
+def child(spec: Subscription) -> ChildSpec:
+    session = spec.bus.session
+    drain_s = session.timings.event_drain_s
     return ChildSpec(
-        id=id,
-        factory=lambda: Subscriber(bus, spec),
+        id=spec.id,
+        factory=lambda: Subscriber(session.bus, spec, drain_s),
         start_s=15.0,
-        shutdown_s=spec.drain_s + CLOSE_S,
+        shutdown_s=drain_s + CLOSE_S,
         mailbox=2 * spec.prefetch + 16,
     )
