@@ -27,7 +27,7 @@ from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, M
 from fogactors.calls import BAD_VALUE, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
-from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, TopologyMismatch, WireError
+from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, WireError
 from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
@@ -38,7 +38,7 @@ from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import causation_id, sending
 from fogactors.tasks.tracing import correlation_id as current_correlation
 from fogactors.wire.codec import encode
-from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH, Exchange, Topology
+from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH
 from fogactors.wire.url import MEMORY
 
 T = TypeVar("T")
@@ -137,8 +137,7 @@ class EventBus(Connected, EventBusOptions):
             self.broker, self.source, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )
         session = await stack.enter_async_context(opened)
-        if await session.bus.check(Topology(exchanges=(Exchange(self.exchange, "topic"),))):
-            raise TopologyMismatch(f"there is no exchange {self.exchange}; run `fogactors topology apply`")
+        await session.require_exchanges(self.exchange)
         return session
 
     async def _close(self) -> None:

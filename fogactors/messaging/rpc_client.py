@@ -40,7 +40,7 @@ from fogactors.errors import (
 )
 from fogactors.messages import RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
-from fogactors.messaging.rpc_server import check_exchanges, check_service, service_queue
+from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.tracing import causation_id, correlation_id, sending
 from fogactors.wire.access import control_queue, reply_key
@@ -257,10 +257,10 @@ class _Replies(ConcurrentConsumer):
         self._unacked: list[Delivery] = []
 
     async def on_start(self) -> None:
-        await check_exchanges(self.bus, self._client.exchange)
+        await self._session.require_exchanges(self._client.exchange, REPLIES)
         key = reply_key(self.bus.user, secrets.token_hex(8))
         # The only queues that a user with the least rights may make are those that begin with its own name.
-        queue = await self.bus.open_exclusive(control_queue(self._session.user, key), ((REPLIES, key),))
+        queue = await self.bus.open_exclusive(control_queue(self.bus.user, key), ((REPLIES, key),))
         await self.consume(queue, self._take, PREFETCH)
         self._client.open(ReplyQueue(key))
 

@@ -30,20 +30,13 @@ import anyio
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.bus.base import CONNECT_TIMEOUT_S, Bus, Delivery, Message
+from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
 from fogactors.core.timers import TIMED_OUT
-from fogactors.errors import (
-    BusError,
-    ConfigError,
-    MessageTooLarge,
-    NoSuchChild,
-    TopologyMismatch,
-    WireError,
-)
+from fogactors.errors import BusError, ConfigError, MessageTooLarge, NoSuchChild, WireError
 from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
@@ -51,7 +44,7 @@ from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.tracing import handling, join
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Exchange, Queue, Topology
+from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, Topology
 
 BAD_REQUEST: Final = "BadRequest"
 """The type of `RemoteError` for a request that does not fit its handler."""
@@ -86,12 +79,6 @@ def check_service(name: str) -> str:
 def service_queue(service: str) -> str:
     """Return the name of the queue in which the requests of a service wait."""
     return f"{RPC_PREFIX}{service}"
-
-
-async def check_exchanges(bus: Bus, requests: str) -> None:
-    """Check that the exchanges of requests and of answers exist. Raises `TopologyMismatch`, which says what to do."""
-    if missing := await bus.check(Topology(exchanges=(Exchange(requests, "topic"), Exchange(REPLIES, "topic")))):
-        raise TopologyMismatch(f"calls: {missing[0]}; run `fogactors topology apply`")
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -295,7 +282,7 @@ class _ServerActor(ConcurrentConsumer):
         self._last_tick = self.ctx.now()
         service, exchange = self._server.service, self._server.exchange
         queue = service_queue(service)
-        await check_exchanges(self.bus, exchange)
+        await self._session.require_exchanges(exchange, REPLIES)
         await self.bus.declare(Topology(queues=(Queue(queue),), bindings=(Binding(exchange, service, queue),)))
         await self.consume(queue, self._take, self._prefetch)
 

@@ -17,7 +17,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Self
-from urllib.parse import unquote, urlsplit
 
 import anyio
 
@@ -49,8 +48,8 @@ from fogactors.errors import (
 from fogactors.tasks.event_log import Log
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.timings import DEFAULT_TIMINGS, Timings
-from fogactors.wire.topology import Queue, Topology
-from fogactors.wire.url import MEMORY, with_quoted_login
+from fogactors.wire.topology import Exchange, Queue, Topology
+from fogactors.wire.url import MEMORY
 
 ATTEMPT_TIMEOUT_S: Final = 5.0
 """The longest attempt to connect: a host that drops packets must not take all of the time."""
@@ -62,7 +61,6 @@ class Session:
 
     Attributes:
         name: of the connection, as the broker shows it. On `memory://` it is what `kill_connection` takes.
-        user: the user that is logged in.
         bus: the connection.
         actors: the system in which the actors run.
         max_body: bytes that a message of the application may have.
@@ -73,7 +71,6 @@ class Session:
     bus: Bus
     actors: ActorSystem
     max_body: int = MAX_BODY
-    user: str = "guest"
     timings: Timings = DEFAULT_TIMINGS
 
     @property
@@ -123,8 +120,7 @@ class Session:
             if events is None:
                 Log(lambda: bus.is_open).attach(actors.events)
             await actors.start(_recovering(_id(name), link_spec(bus, RECONNECT)))
-            user = unquote(urlsplit(with_quoted_login(broker)).username or "guest")
-            yield cls(name, bus, actors, max_body, user)
+            yield cls(name, bus, actors, max_body)
 
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
@@ -135,6 +131,11 @@ class Session:
             text = f"publish to {exchange}, key {key}: the body has {size} bytes, more than {self.max_body}"
             raise MessageTooLarge(f"{text}; publish a reference to the data instead", unsent=message)
         await self.bus.publish(exchange, key, message, mandatory=mandatory, timeout=timeout)
+
+    async def require_exchanges(self, *names: str) -> None:
+        """Check that exchanges with these names exist, of any type. Raises `TopologyMismatch`."""
+        if missing := await self.bus.check(Topology(exchanges=tuple(Exchange(name, "topic") for name in names))):
+            raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
 
     async def ensure_queues(self, routes: TaskRoutes) -> None:
         """Declare the queues of a service or task queue if possible, and otherwise check that they exist.
@@ -148,7 +149,7 @@ class Session:
             with suppress(AccessRefused):  # Submitters lack this permission, because it implies read access.
                 await self.bus.declare(topology)
                 return
-            fix = f"user {self.user} may not create it; start a worker first"
+            fix = f"user {self.bus.user} may not create it; start a worker first"
         if missing := await self.bus.check(Topology(queues=tuple(map(Queue, routes.queues)))):
             raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}")
 
@@ -176,7 +177,7 @@ class Session:
         except (AskTimeout, anyio.get_cancelled_exc_class()):
             await self._undo_start(spec)
             raise
-        return self.actors.ref(f"{self._root.path}/{child.id}/{child.id}")
+        return self.ref(child.id)
 
     async def stop(self, id: str, *, drain_s: float = 0.0) -> None:  # noqa: A002
         """Stop an actor within its `shutdown_s`; no reconnect starts it again.

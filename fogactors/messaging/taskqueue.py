@@ -34,15 +34,7 @@ from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
-from fogactors.errors import (
-    ConfigError,
-    NoSuchChild,
-    SpecError,
-    TaskArgumentError,
-    TopologyMismatch,
-    UnknownTask,
-    WireError,
-)
+from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentError, UnknownTask, WireError
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
@@ -60,7 +52,7 @@ from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
 from fogactors.tasks.worker import EXECUTOR, build_worker
-from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES, Exchange, Topology
+from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES
 from fogactors.wire.url import MEMORY
 from fogactors.wire.work import priority_of
 
@@ -217,7 +209,12 @@ class TaskQueue(Connected, TaskQueueOptions):
             self.url, client_name, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )
         session = await stack.enter_async_context(opened)
-        await self._prepare(session)
+        await session.require_exchanges(self.exchange)
+        if self._routes.levels and (found := session.bus.version) < LEVELS_SINCE:
+            raise ConfigError(
+                f"{self.name}: priority='levels' needs RabbitMQ 4.3, and this is {found[0]}.{found[1]}; use 'bands'"
+            )
+        await session.ensure_queues(self._routes)
         submitter = Submitter(
             session.bus,
             self._store,
@@ -235,16 +232,6 @@ class TaskQueue(Connected, TaskQueueOptions):
 
     async def _close(self) -> None:
         await self.stop()
-
-    async def _prepare(self, session: Session) -> None:
-        """Declare the queues, or check that they exist."""
-        if missing := await session.bus.check(Topology(exchanges=(Exchange(self.exchange, "direct"),))):
-            raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
-        if self._routes.levels and (found := session.bus.version) < LEVELS_SINCE:
-            raise ConfigError(
-                f"{self.name}: priority='levels' needs RabbitMQ 4.3, and this is {found[0]}.{found[1]}; use 'bands'"
-            )
-        await session.ensure_queues(self._routes)
 
     @property
     def submitter(self) -> Submitter:

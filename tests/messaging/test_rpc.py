@@ -100,7 +100,7 @@ def name() -> str:
 
 def reply_queue(client: RPCClient) -> str:
     assert client.replies is not None
-    return control_queue(client.session.user, client.replies.key)
+    return control_queue(client.session.bus.user, client.replies.key)
 
 
 async def asked(gate: Gate, count: int) -> None:
