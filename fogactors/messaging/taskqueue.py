@@ -191,7 +191,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         if self.store is None and is_embedded:
             self.store = self.url
         self._routes = TaskRoutes((name,), name, self.exchange, self.declared, self.priority == "levels")
-        self._handlers = Handlers(name, longest_s(self.consumer_timeout_s))
+        self._handlers = Handlers(name)
         self._is_running = False
         self._drain_s = 0.0
 
@@ -336,7 +336,13 @@ class TaskQueue(Connected, TaskQueueOptions):
         return register
 
     def register_handler(
-        self, task_type: str, handler: Callable[[QueueTask[Any]], Any], **options: Unpack[HandlerOptions]
+        self,
+        task_type: str,
+        handler: Callable[[QueueTask[Any]], Any],
+        *,
+        retry: RetryPolicy = TASK_RETRY,
+        time_limit: float | None = None,
+        data_type: Any = None,
     ) -> None:
         """Let a function do the tasks of a type. It may be called more than once for a task.
 
@@ -347,12 +353,21 @@ class TaskQueue(Connected, TaskQueueOptions):
             task_type: the type.
             handler: `async`, or a plain function, which runs in a thread. It takes one `QueueTask`, and what it returns
                 is the result.
-            options: see `HandlerOptions`.
+            retry, time_limit, data_type: See `HandlerOptions`.
 
         Raises:
             ConfigError: the function cannot handle tasks, or the type has a handler.
         """
-        self._handlers.register(task_type, handler, **options)
+        check_task_type(task_type)
+        if task_type in self._handlers.names():
+            raise ConfigError(f"{self.name} has a handler of {task_type} already; a type has one", code="duplicate")
+        if time_limit is not None and not 0 < time_limit <= longest_s(self.consumer_timeout_s):
+            raise ConfigError(
+                f"{self.name}: the time limit of {task_type} must be above 0 and at most "
+                f"{longest_s(self.consumer_timeout_s):g} s because of the broker's consumer timeout, not {time_limit}"
+            )
+        settings = TaskOptions(retry=retry, time_limit=time_limit)
+        self._handlers.add(_Handler(task_type, handler, data_type, settings, self.name))
 
     async def start(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
         """Begin to work; return when the worker runs.
@@ -455,32 +470,11 @@ def check_task_type(task_type: str) -> None:
 
 
 class Handlers(Registry):
-    """The handlers of a queue by task type. `longest_s`: the longest time limit that one may have."""
+    """The handlers of a queue by task type."""
 
-    def __init__(self, queue: str, longest_s: float) -> None:
+    def __init__(self, queue: str) -> None:
         super().__init__()
         self._queue = queue
-        self._longest_s = longest_s
-
-    def register(
-        self,
-        task_type: str,
-        fn: Callable[[QueueTask[Any]], Any],
-        retry: RetryPolicy = TASK_RETRY,
-        time_limit: float | None = None,
-        data_type: Any = None,
-    ) -> None:
-        """Register a handler. Raises `ConfigError`."""
-        check_task_type(task_type)
-        if task_type in self._tasks:
-            raise ConfigError(f"{self._queue} has a handler of {task_type} already; a type has one", code="duplicate")
-        if time_limit is not None and not (0 < time_limit < math.inf and time_limit <= self._longest_s):
-            raise ConfigError(
-                f"{self._queue}: the time limit of {task_type} must be above 0 and at most {self._longest_s:g} s, "
-                f"because the broker takes back what is held for longer, not {time_limit}"
-            )
-        settings = TaskOptions(retry=retry, time_limit=time_limit)
-        self._tasks[task_type] = _Handler(task_type, fn, data_type, settings, self._queue)
 
     def _unknown(self, name: str) -> UnknownTask:
         known = ", ".join(self.names()) or "none"
