@@ -1,4 +1,4 @@
-"""An actor that works on several messages at the same time: the lower half of subscriptions, servers and clients."""
+"""An actor that works on several messages at the same time: the lower half of subscriptions and servers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ConcurrentConsumer(ConsumerActor):
         is_stopping: whether the actor is ending; what has not begun then is left to the broker.
     """
 
-    def __init__(self, bus: Bus, drain_s: float = 0.0) -> None:
+    def __init__(self, bus: Bus, drain_s: float) -> None:
         super().__init__(bus)
         self.tasks: TaskGroup
         self.pool: ThreadPool

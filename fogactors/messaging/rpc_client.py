@@ -10,19 +10,18 @@ connection is lost, all waiting calls end at once with `CallLost`.
 from __future__ import annotations
 
 import math
-import secrets
 from contextlib import AsyncExitStack, suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
-from itertools import count
 from typing import Any, Final, TypeVar, cast, overload
 
 import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
+from fogactors.bus.replies import ReplyQueue
 from fogactors.calls import BAD_VALUE, from_json, reason, to_json
-from fogactors.core import ChildSpec, Exit
+from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import TIMED_OUT, Waiter
 from fogactors.errors import (
     AccessRefused,
@@ -39,15 +38,12 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messages import RpcReply, RpcRequest
-from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.tracing import causation_id, correlation_id, sending
-from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
 
-PREFETCH: Final = 1000
 FIRST_CHECK_S: Final = 1.0
 """After so long without an answer the client checks whether anybody serves the call."""
 CHECK_INTERVAL_S: Final = 5.0
@@ -68,14 +64,10 @@ class Call:
         if not self.waiter.done():
             self.waiter.set_result(outcome)
 
+    on_reply = resolve
 
-@dataclass(slots=True)
-class ReplyQueue:
-    """The queue for answers of one connection. `known`: the services that were there at their first call."""
-
-    key: str
-    known: set[str] = field(default_factory=set[str])
-    gate: anyio.Lock = field(default_factory=anyio.Lock)
+    def on_lost(self, reason: str) -> None:
+        self.resolve(CallLost(f"call of {self.service}: the reply queue was lost: {reason}; it may have been executed"))
 
 
 @dataclass(eq=False, repr=False)
@@ -87,11 +79,6 @@ class RPCClient(Connected):
         name: the name of the connection.
         exchange: a direct or topic exchange for requests, which must exist. The servers name the same.
         connect_timeout_s: seconds to wait for the broker.
-
-    Attributes:
-        calls: those that wait for an answer, by the ids of their requests.
-        replies: where answers arrive, while there is a connection.
-        late_replies: how many answers came after their caller had given up.
     """
 
     broker: str | Session
@@ -104,25 +91,23 @@ class RPCClient(Connected):
         return f"<RPCClient {self.name}>"
 
     async def _open(self, stack: AsyncExitStack) -> Session:
-        self.calls: dict[str, Call] = {}
-        self.replies: ReplyQueue | None = None
-        self.late_replies = 0
-        self._opened = anyio.Event()
-        self._token = secrets.token_hex(6)
-        self._numbers = count(1)
         opened = Session.open(self.broker, self.name, timeout=self.connect_timeout_s)
         session = await stack.enter_async_context(opened)
-        factory = lambda: _Replies(session, self)  # noqa: E731
-        await session.start(ChildSpec(id=self._id, factory=factory, mailbox=PREFETCH + 1))
+        with anyio.move_on_after(self.connect_timeout_s):  # A shared session may be reconnecting.
+            await session.bus.wait_open()
+        await session.require_exchanges(self.exchange, REPLIES)
+        self._served: dict[str, str] = {}
+        """The reply key at the time when each service last had a server. A reconnect changes the key."""
+        self._lock = anyio.Lock()
+        self.replies = ReplyQueue[Call](session.bus, "reply")
+        await self.replies.open()
+        tasks = await stack.enter_async_context(OwnedTaskGroup("RPC client"))
+        tasks.start_soon(self._watch_servers, session)
         return session
 
     async def _close(self) -> None:
-        session, self._session = self.session, None  # no call begins any more, and those that wait raise `CallLost`
-        await session.stop(self._id)
-
-    @property
-    def _id(self) -> str:
-        return f"rpc-client-{self._token}"
+        self._session = None  # Reject new calls. Pending ones raise `CallLost`.
+        await self.replies.close()
 
     @overload
     async def call(self, service: str, request: Any, *, timeout: float = 30.0) -> Any: ...
@@ -175,15 +160,15 @@ class RPCClient(Connected):
         clock, timers = session.actors.clock, session.actors.timers
         deadline = clock() + timeout
         replies = self.replies
-        if replies is None or not session.bus.is_open or service not in replies.known:
-            replies = await self._find(service, deadline)
-        id = f"{self._token}-{next(self._numbers):x}"  # noqa: A001
+        if not self._is_ready(service):
+            await self._prepare(service, deadline)
+        id = replies.new_id()  # noqa: A001
         left = max(deadline - clock(), 0.001)
         request.id, request.reply_to, request.created, request.timeout_s = id, replies.key, datetime.now(UTC), left
         message = Message(encode(request), type="rpc_request", correlation_id=id, reply_to=replies.key, expiration=left)
         waiter = session.actors.new_waiter()
         bucket = timers.expire_at(deadline, waiter)
-        call = self.calls[id] = Call(service, waiter, clock() + FIRST_CHECK_S)
+        call = replies.pending[id] = Call(service, waiter, clock() + FIRST_CHECK_S)
         try:
             try:
                 await session.publish(self.exchange, service, message, timeout=left)
@@ -198,106 +183,46 @@ class RPCClient(Connected):
             outcome = await call.waiter
         finally:
             timers.forget(bucket, waiter)
-            del self.calls[id]
+            del replies.pending[id]
         if outcome is TIMED_OUT:
             raise CallTimeout(f"call of {service}: no answer within {timeout:g} s; it may still have been carried out")
         if isinstance(outcome, FogError):
             raise outcome
         return cast("Delivery", outcome)
 
-    async def _find(self, service: str, deadline: float) -> ReplyQueue:
-        """Return the queue for answers, once there is a connection on which somebody serves the service."""
+    def _is_ready(self, service: str) -> bool:
+        return self.replies.is_open and self._served.get(service) == self.replies.key
+
+    async def _prepare(self, service: str, deadline: float) -> None:
+        """Wait until the reply queue is open, and check once per connection that the service has a server."""
         session = self.session
         with anyio.CancelScope(deadline=deadline):
-            while True:
-                replies = self.replies
-                if replies is None:
-                    await self._opened.wait()
-                elif not session.bus.is_open:  # the actor has not learned of it yet
-                    await session.bus.wait_open()
-                elif service in replies.known:
-                    return replies
-                else:
-                    async with replies.gate:  # callers that come together ask the broker once
-                        if service not in replies.known:
-                            if missing := await _missing(session, service):
-                                raise _no_server_error(service, missing)
-                            replies.known.add(service)
+            async with self._lock:  # Concurrent callers query the broker once.
+                while not self._is_ready(service):
+                    await self.session.bus.wait_open()
+                    try:
+                        await self.replies.open()
+                    except BusUnavailable:  # The broker may still be failing over.
+                        await anyio.sleep(TICK_S)
+                        continue
+                    if missing := await _missing(self.session, service):
+                        raise _no_server_error(service, missing)
+                    self._served[service] = self.replies.key
+                return
         if not session.bus.is_open:
             raise BusUnavailable(f"call of {service}: there is no connection to the broker")
         raise CallTimeout(f"call of {service}: not sent in time: the broker did not say who serves it")
 
-    # -- for the actor that reads the answers
-
-    def open(self, replies: ReplyQueue) -> None:
-        """Let calls use this queue for their answers."""
-        self.replies = replies
-        opened, self._opened = self._opened, anyio.Event()
-        opened.set()
-
-    def fail_pending(self, reason: str) -> None:
-        """End all calls: their answers cannot arrive any more."""
-        self.replies = None
-        for call in self.calls.values():
-            text = f"call of {call.service}: the way for its answer was lost: {reason}; it may have been carried out"
-            call.resolve(CallLost(text))
-
-
-_ACK: Final = object()
-"""Message to self: ack the answers."""
-
-
-class _Replies(ConcurrentConsumer):
-    """Reads the queue of answers, and checks on calls that have none."""
-
-    def __init__(self, session: Session, client: RPCClient) -> None:
-        super().__init__(session.bus)
-        self._session = session
-        self._client = client
-        self._unacked: list[Delivery] = []
-
-    async def on_start(self) -> None:
-        await self._session.require_exchanges(self._client.exchange, REPLIES)
-        key = reply_key(self.bus.user, secrets.token_hex(8))
-        # The only queues that a user with the least rights may make are those that begin with its own name.
-        queue = await self.bus.open_exclusive(control_queue(self.bus.user, key), ((REPLIES, key),))
-        await self.consume(queue, self._take, PREFETCH)
-        self._client.open(ReplyQueue(key))
-
-    def on_lost(self, reason: str) -> None:
-        super().on_lost(reason)
-        self._client.fail_pending(reason)
-
-    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        self._client.fail_pending("the reader of its answers has ended")
-        await super().on_stop(exit)
-
-    async def on_message(self, message: object) -> None:
-        """Ack all answers that have come until now."""
-        replies, self._unacked = self._unacked, []
-        for delivery in replies:
-            await delivery.ack()
-
-    def _take(self, delivery: Delivery) -> None:
-        call = self._client.calls.get(delivery.correlation_id or "")
-        if call is None:
-            self._client.late_replies += 1
-        else:
-            call.resolve(delivery)  # at once; only the ack waits for the mailbox
-        self._unacked.append(delivery)
-        if len(self._unacked) == 1:
-            self.put(_ACK)
-
-    async def background(self) -> None:
+    async def _watch_servers(self, session: Session) -> None:
         """Ask the broker whether somebody serves the calls that have waited for long."""
         while True:
             await anyio.sleep(TICK_S)
-            now = self.ctx.now()
-            late = [call for call in self._client.calls.values() if call.check_at <= now]
+            now = session.actors.clock()
+            late = [call for call in self.replies.pending.values() if call.check_at <= now]
             for service in {call.service for call in late}:
                 missing = None
                 with suppress(BusError):
-                    missing = await _missing(self._session, service)
+                    missing = await _missing(session, service)
                 for call in late:
                     if call.service == service:
                         call.check_at = now + CHECK_INTERVAL_S

@@ -9,7 +9,6 @@ The client cannot know how many roles will reply, and collects replies for a fix
 
 from __future__ import annotations
 
-import itertools
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -21,13 +20,14 @@ import anyio
 import msgspec
 from msgspec import Raw
 
-from fogactors.bus.base import Bus, Consumer, Delivery, Message
+from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
+from fogactors.bus.replies import ReplyQueue
 from fogactors.calls import brief, error_info
 from fogactors.core import ChildSpec
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, WireError
 from fogactors.messages import Command, Control, ControlReply
-from fogactors.wire.access import control_queue, reply_key
+from fogactors.wire.access import control_queue
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import CONTROL, REPLIES, command_exchange
 
@@ -35,8 +35,6 @@ COMMAND_WAIT_S: Final = 1.0
 """How long answers are collected."""
 BUS_TIMEOUT_S: Final = 2.0
 """How long to wait for a connection, and for the broker to confirm the command."""
-PREFETCH: Final = 10_000
-"""Unsettled answers of all commands that wait. They are acknowledged when a command is done."""
 
 Enough = Callable[[list[ControlReply]], bool]
 
@@ -53,6 +51,19 @@ class _PendingCommand:
     replies: list[ControlReply] = field(default_factory=list[ControlReply])
     done: anyio.Event = field(default_factory=anyio.Event)
 
+    @property
+    def has_enough(self) -> bool:
+        return self.enough is not None and self.enough(self.replies)
+
+    def on_reply(self, delivery: Delivery) -> None:
+        with suppress(WireError):
+            self.replies.append(decode(delivery.body, ControlReply, delivery.content_type))
+        if self.has_enough:
+            self.done.set()
+
+    def on_lost(self, _: str) -> None:
+        self.done.set()
+
 
 async def broadcast_cancel(bus: Bus, task_id: str) -> None:
     """Tell the executors that a task is cancelled, without asking for answers. Raises `BusError`."""
@@ -62,22 +73,11 @@ async def broadcast_cancel(bus: Bus, task_id: str) -> None:
 
 
 class CommandClient:
-    """A client that sends commands over a bus. It does not open or close the bus.
-
-    All commands share one reply queue, which the first one opens, and the next one after a lost connection. The broker
-    deletes an exclusive queue only with its connection, so a queue for each command would pile up.
-    """
+    """A client that sends commands over a bus. It does not open or close the bus."""
 
     def __init__(self, bus: Bus) -> None:
         self._bus = bus
-        self._id = secrets.token_hex(8)
-        self._reply_to = reply_key(bus.user, self._id)
-        self._numbers = itertools.count(1)
-        self._pending: dict[str, _PendingCommand] = {}
-        self._unsettled: list[Delivery] = []
-        self._consumer: Consumer | None = None
-        self._connection = 0
-        self._gate = anyio.Lock()
+        self._replies = ReplyQueue[_PendingCommand](bus, "order")
 
     async def ask(
         self,
@@ -103,86 +103,32 @@ class CommandClient:
             BusUnavailable: there is no connection, or it was lost before there were enough answers.
             AccessRefused: the user may not send this command.
         """
-        id_ = f"{self._id}-{next(self._numbers):x}"
+        with anyio.move_on_after(BUS_TIMEOUT_S):
+            await self._bus.wait_open()
+        await self._replies.open()
+        id_, key, exchange = self._replies.new_id(), self._replies.key, command_exchange(command)
         control = Control(
-            id=id_,
-            command=command,
-            at=datetime.now(UTC),
-            node=node,
-            role=role,
-            task_id=task_id,
-            reply_to=self._reply_to,
+            id=id_, command=command, at=datetime.now(UTC), node=node, role=role, task_id=task_id, reply_to=key
         )
-        message = Message(
-            encode(control), type="control", reply_to=self._reply_to, correlation_id=id_, persistent=False
-        )
-        asked = self._pending[id_] = _PendingCommand(enough)
-        try:
-            await self._listen()
-            await self._publish(command, message)
-            with anyio.move_on_after(wait_s):
-                await asked.done.wait()
-        finally:
-            del self._pending[id_]
-        if not self._is_listening and not (enough is not None and enough(asked.replies)):
-            raise BusUnavailable(f"{command}: the connection was lost while waiting for answers", unsent=message)
-        await self._settle()
-        return sorted(asked.replies, key=lambda reply: (reply.node, reply.role))
-
-    async def _publish(self, command: Command, message: Message) -> None:
-        exchange = command_exchange(command)
+        message = Message(encode(control), type="control", reply_to=key, correlation_id=id_, persistent=False)
+        asked = self._replies.pending[id_] = _PendingCommand(enough)
         try:
             await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
+            with anyio.move_on_after(wait_s):
+                await asked.done.wait()
         except AccessRefused as error:
-            role = "operator" if exchange == CONTROL else "submitter"
-            text = f"{command}: user {self._bus.user} may not give this command; log in as one with the role {role}"
+            needs = "operator" if exchange == CONTROL else "submitter"
+            text = f"{command}: user {self._bus.user} may not give this command; log in as one with the role {needs}"
             raise AccessRefused(text, unsent=message) from error
+        finally:
+            del self._replies.pending[id_]
+        if not self._replies.is_open and not asked.has_enough:
+            raise BusUnavailable(f"{command}: the connection was lost while waiting for answers", unsent=message)
+        return sorted(asked.replies, key=lambda reply: (reply.node, reply.role))
 
     async def close(self) -> None:
-        """Stop listening for answers. The broker deletes the queue with the connection."""
-        consumer, self._consumer, self._connection = self._consumer, None, 0
-        if consumer is not None:
-            await consumer.close()
-
-    @property
-    def _is_listening(self) -> bool:
-        return self._bus.is_open and self._connection == self._bus.stats.connections
-
-    async def _listen(self) -> None:
-        async with self._gate:
-            if self._is_listening:
-                return
-            with anyio.move_on_after(BUS_TIMEOUT_S):
-                await self._bus.wait_open()
-            connection = self._bus.stats.connections
-            # A new name for each connection: the broker may keep a lost one, and its queues, for a while.
-            name = control_queue(self._bus.user, "order", self._id, f"{connection:x}")
-            queue = await self._bus.open_exclusive(name, ((REPLIES, self._reply_to),))
-            self._consumer = await self._bus.consume(queue, self._deliver, prefetch=PREFETCH, on_lost=self._lost)
-            self._connection = connection
-
-    def _lost(self, _: str) -> None:
-        self._connection = 0
-        for asked in self._pending.values():
-            asked.done.set()
-
-    def _deliver(self, delivery: Delivery) -> None:
-        self._unsettled.append(delivery)
-        try:
-            reply = decode(delivery.body, ControlReply, delivery.content_type)
-        except WireError:
-            return
-        asked = self._pending.get(reply.id)
-        if asked is None:
-            return  # the command is done
-        asked.replies.append(reply)
-        if asked.enough is not None and asked.enough(asked.replies):
-            asked.done.set()
-
-    async def _settle(self) -> None:
-        unsettled, self._unsettled = self._unsettled, []
-        for delivery in unsettled:
-            await delivery.ack()
+        """Stop listening for replies. The broker deletes the queue with the connection."""
+        await self._replies.close()
 
 
 async def _ping(actor: ControlActor, _: Control) -> None:

@@ -45,7 +45,6 @@ from fogactors.messaging.rpc_server import service_queue
 from fogactors.testing import EventRecorder
 from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
-from fogactors.wire.access import control_queue
 from fogactors.wire.codec import encode
 from fogactors.wire.topology import REPLIES, RPC
 from tests.integration.fog import Services
@@ -99,8 +98,8 @@ def name() -> str:
 
 
 def reply_queue(client: RPCClient) -> str:
-    assert client.replies is not None
-    return control_queue(client.session.bus.user, client.replies.key)
+    assert client.replies.consumer is not None
+    return client.replies.consumer.queue
 
 
 async def asked(gate: Gate, count: int) -> None:
@@ -511,7 +510,7 @@ async def test_a_handler_is_cancelled_when_its_caller_has_given_up(open_backend:
         assert await client.call(server.service, 2) == 2
 
 
-async def test_a_late_answer_is_counted_and_dropped(open_backend: OpenBackend):
+async def test_a_late_answer_is_acked_and_dropped(open_backend: OpenBackend):
     gate = Gate()
     async with open_backend() as backend, RPCClient(backend.url) as client, serving(backend, gate) as server:
         with anyio.move_on_after(DEADLINE_S) as scope:
@@ -520,9 +519,9 @@ async def test_a_late_answer_is_counted_and_dropped(open_backend: OpenBackend):
                 await asked(gate, 1)
                 tasks.cancel_scope.cancel()
         assert not scope.cancelled_caught
-        assert not client.calls
+        assert not client.replies.pending
         gate.open.set()
-        await eventually(lambda: client.late_replies == 1, "the answer has come")
+        await eventually(lambda: client.session.bus.stats.settled == 1, "the answer has come")
 
 
 async def test_a_timeout_must_bound_the_wait(open_backend: OpenBackend):
@@ -556,7 +555,6 @@ async def test_losing_the_reply_queue_ends_calls_at_once(open_backend: OpenBacke
             assert time.monotonic() - began < 10  # of 30 s
         gate.open.set()
         assert await client.call(server.service, 6) == 6
-        assert reply_queue(client) != old
 
 
 async def test_losing_the_connection_ends_calls_at_once_and_client_and_server_recover(open_backend: OpenBackend):

@@ -47,7 +47,9 @@ class Roles:
 
     async def answer(self, control, name):
         reply = ControlReply(id=control.id, command=control.command, node="node", role=name, at=datetime.now(UTC))
-        await self.bus.publish(REPLIES, control.reply_to, Message(encode(reply)), mandatory=False)
+        await self.bus.publish(
+            REPLIES, control.reply_to, Message(encode(reply), correlation_id=control.id), mandatory=False
+        )
 
 
 class operator:  # noqa: N801
@@ -104,8 +106,7 @@ async def test_commands_share_one_reply_queue_and_leave_it_empty():
         [queue] = reply_queues(broker)
         await client.ask("ping", wait_s=0)
         await eventually(lambda: broker.depths()[queue].ready == 0, "all were delivered")
-        await client.ask("ping", wait_s=0.05)  # settles what came too late for the one before
-        assert broker.depths()[queue].unsettled == 0
+        await eventually(lambda: broker.depths()[queue].unsettled == 0, "all were acked")
 
 
 async def test_the_next_command_after_a_lost_connection_opens_a_new_queue():
@@ -151,8 +152,12 @@ async def test_closing_ends_the_subscription():
 
 async def test_invalid_answers_are_ignored():
     async with operator("a") as (_, bus, client, roles):
-        await client.ask("ping", wait_s=0)
-        key = roles.received[0].reply_to
-        for body in (b"\x00", b"{}", b'{"schema":"event/1"}'):
-            await bus.publish(REPLIES, key, Message(body), mandatory=False)
-        assert len(await client.ask("ping", wait_s=0.05)) == 1
+        answer = roles.answer
+
+        async def answer_after_junk(control, name):
+            for body in (b"\x00", b"{}", b'{"schema":"event/1"}'):
+                await bus.publish(REPLIES, control.reply_to, Message(body, correlation_id=control.id))
+            await answer(control, name)
+
+        roles.answer = answer_after_junk
+        assert [reply.role for reply in await client.ask("ping", wait_s=10, enough=bool)] == ["a"]

@@ -1,0 +1,98 @@
+"""The reply queue of a client that sends remote calls or commands."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from itertools import count
+from typing import Final, Generic, Protocol, TypeVar
+
+import anyio
+
+from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.wire.access import control_queue, reply_key
+from fogactors.wire.topology import REPLIES
+
+PREFETCH: Final = 1000
+
+
+class PendingRequest(Protocol):
+    """A request that awaits replies. `on_lost` means that no more can arrive."""
+
+    def on_reply(self, delivery: Delivery, /) -> None: ...
+    def on_lost(self, reason: str, /) -> None: ...
+
+
+R = TypeVar("R", bound=PendingRequest)
+
+
+class ReplyQueue(Generic[R]):
+    """An exclusive queue that passes each reply to the request with the same correlation ID.
+
+    Requests share it because the broker deletes an exclusive queue only when its connection closes.
+
+    Args:
+        bus: The connection.
+        label: A part of the queue's name.
+
+    Attributes:
+        key: The `reply_to` of requests. It is valid only while the queue is open.
+        pending: The requests by ID. Callers add and remove them; replies to other IDs are dropped.
+    """
+
+    def __init__(self, bus: Bus, label: str) -> None:
+        self.key = ""
+        self.pending: dict[str, R] = {}
+        self.consumer: Consumer | None = None
+        self._bus = bus
+        self._label = label
+        self._id = secrets.token_hex(8)
+        self._numbers = count(1)
+        self._connection = 0
+        self._lock = anyio.Lock()
+        self._unacked: list[Delivery] = []
+
+    @property
+    def is_open(self) -> bool:
+        """Whether replies can arrive. After a lost connection, it is false until the next `open`."""
+        return self._bus.is_open and self._connection == self._bus.stats.connections
+
+    def new_id(self) -> str:
+        """Return a unique request ID."""
+        return f"{self._id}-{next(self._numbers):x}"
+
+    async def open(self) -> None:
+        """Declare and consume the queue, unless it is open. Raises `BusError`."""
+        async with self._lock:
+            if self.is_open:
+                return
+            bus, connection = self._bus, self._bus.stats.connections
+            # The names change because the broker may keep a lost connection, and its queues, for a while.
+            suffix = f"{self._id}-{connection:x}"
+            self.key = reply_key(bus.user, suffix)
+            queue = await bus.open_exclusive(control_queue(bus.user, self._label, suffix), ((REPLIES, self.key),))
+            self.consumer = await bus.consume(queue, self._deliver, prefetch=PREFETCH, on_lost=self._on_lost)
+            self._connection = connection
+
+    async def close(self) -> None:
+        """Stop consuming and notify the pending requests."""
+        self._on_lost("the client was closed")
+        if self.consumer is not None:
+            await self.consumer.close()
+
+    def _on_lost(self, reason: str) -> None:
+        self._connection = 0
+        for request in self.pending.values():
+            request.on_lost(reason)
+
+    def _deliver(self, delivery: Delivery) -> None:
+        if not self._unacked:
+            self._acking = asyncio.create_task(self._ack())  # It needs no task group, because an ack never waits.
+        self._unacked.append(delivery)
+        if (request := self.pending.get(delivery.correlation_id or "")) is not None:
+            request.on_reply(delivery)
+
+    async def _ack(self) -> None:
+        deliveries, self._unacked = self._unacked, []
+        for delivery in deliveries:
+            await delivery.ack()
