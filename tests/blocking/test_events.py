@@ -181,7 +181,7 @@ def test_a_handler_may_publish_while_it_is_disconnected(backend: BlockingBackend
         bus.publish(f"{s}.one", 7)
         assert entered.wait(10)
         leaving = Worker(bus.disconnect)
-        eventually_sync(lambda: bus._held is not None and bus._held.is_leaving, "it is being disconnected")
+        eventually_sync(lambda: bus._held is not None and bus._held.is_closing, "it is being disconnected")
         go.set()
         leaving.end()
         assert heard.wait(1)[0].data == 7

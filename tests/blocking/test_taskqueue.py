@@ -205,7 +205,7 @@ def is_stopping(queue: TaskQueue) -> bool:
         nodes, found = list(inner.session.actors.tree()), list[str]()
         for node in nodes:
             nodes.extend(node.children)
-            found += [node.state] if node.id == "worker" else []
+            found += [node.state] if node.id == "executor" else []
         return found
 
     return "stopping" in queue.ask(states)

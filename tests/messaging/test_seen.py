@@ -18,10 +18,10 @@ def seen(
     clock: Callable[[], float] | None = None,
     *,
     window_s: float = 60,
-    most: int = 100,
+    max_ids: int = 100,
 ) -> Deduplicator:
     store = None if keyspace is None else local_store(keyspace)
-    return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), most=most)
+    return Deduplicator("event a", window_s, store, clock=clock or FakeClock(), max_ids=max_ids)
 
 
 async def test_an_event_is_forgotten_after_the_window():
@@ -36,7 +36,7 @@ async def test_an_event_is_forgotten_after_the_window():
 
 
 async def test_the_oldest_events_are_forgotten_beyond_the_limit():
-    memory = seen(most=3)
+    memory = seen(max_ids=3)
     for number in range(4):
         await memory.mark(str(number))
     assert [await memory.handled(str(number)) for number in range(4)] == [False, True, True, True]
