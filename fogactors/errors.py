@@ -35,7 +35,7 @@ class FogError(Exception):
     """
 
     def __init__(self, message: str | None = None, *, code: ErrorCode | None = None) -> None:
-        self.code = code
+        self.code: ErrorCode | None = code
         super().__init__(message if message is not None else (type(self).__doc__ or "").strip().splitlines()[0])
 
 

@@ -29,7 +29,7 @@ _W3C: Final = TraceContextTextMapPropagator()
 """Not the application's propagator: the format in messages is the same for all of their readers."""
 
 _INTERNAL: Final = "fogactors."
-"""The prefix of our own calls. With `fogactors up` each heartbeat and each read of a result is one."""
+"""The prefix of internal calls, such as the periodic requests for the queues of `fogactors up`."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
