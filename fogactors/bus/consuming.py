@@ -64,18 +64,16 @@ class ConsumerActor(Actor[Any]):
     def __init__(self, bus: Bus) -> None:
         self.bus = bus
         self.consumers: list[Consumer] = []
+        self.has_lost_consumer = False
 
     async def consume(self, queue: str, take: Callable[[Delivery], None], prefetch: int) -> None:
         """Subscribe to a queue. `take` gets each delivery at once; it may `put` it into the mailbox."""
 
         def on_lost(reason: str) -> None:
-            self.on_lost(reason)
+            self.has_lost_consumer = True
             self.ctx.mailbox.put_system(ConsumerLost(queue, reason))
 
         self.consumers.append(await self.bus.consume(queue, take, prefetch=prefetch, on_lost=on_lost))
-
-    def on_lost(self, reason: str) -> None:
-        """Override to learn at once that a consumer is lost."""
 
     def put(self, message: object) -> None:
         """Put a message into the actor's mailbox. When the actor is ending, the broker delivers it again."""

@@ -10,13 +10,13 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import anyio
-from anyio.abc import TaskGroup
 
 from fogactors.bus.base import Bus
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
 from fogactors.calls import release_locals
 from fogactors.core import StopRequested
 from fogactors.core.failure import failure_of
+from fogactors.core.scopes import background, move_on_when
 from fogactors.core.signals import ctrl_c_raises
 from fogactors.core.timers import TIMED_OUT
 from fogactors.errors import BusError, leaves
@@ -31,27 +31,21 @@ class ConcurrentConsumer(ConsumerActor):
     without a connection, as the broker delivers their messages again.
 
     Attributes:
-        tasks: runs what ends with the actor.
         pool: runs synchronous handlers.
         is_stopping: whether the actor is ending; what has not begun then is left to the broker.
     """
 
     def __init__(self, bus: Bus, drain_s: float) -> None:
         super().__init__(bus)
-        self.tasks: TaskGroup
         self.pool: ThreadPool
         self._jobs: Jobs
         self._working: set[anyio.CancelScope] = set()
         self.is_stopping = False
         self._drain_s = drain_s
-        self._is_lost = False
         self._waiting: set[anyio.CancelScope] = set()
 
-    async def background(self) -> None:
+    async def monitor(self) -> None:
         """Override with what runs beside the mailbox until the actor ends."""
-
-    def on_lost(self, reason: str) -> None:
-        self._is_lost = True
 
     def start_job(self, job: Callable[..., Coroutine[Any, Any, None]], *args: object) -> None:
         """Run a job beside the mailbox; a stop waits for it."""
@@ -106,43 +100,30 @@ class ConcurrentConsumer(ConsumerActor):
                 self._waiting.discard(scope)
 
     async def run(self) -> None:
-        end: Exception | None = None
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self.pool = ThreadPool()
-        async with anyio.create_task_group() as self.tasks:
-            self.tasks.start_soon(self.background)
+        async with background(self.monitor):
             try:
                 await super().run()
-            except Exception as error:
-                end = error  # raised below: the task group would wrap it in an ExceptionGroup
+            except StopRequested:
+                self.is_stopping = True
+                if self.bus.is_open and not self.has_lost_consumer:
+                    await self._drain()
+                raise
             finally:
                 self.is_stopping = True
-                try:
-                    if isinstance(end, StopRequested) and self.bus.is_open and not self._is_lost:
-                        await self._drain()
-                finally:
-                    for scope in tuple(self._working):  # threads notice only this
-                        scope.cancel()
-                    with anyio.CancelScope(shield=True), closing(self.pool):
-                        await self._jobs.close(CLOSE_S)
-            self.tasks.cancel_scope.cancel()
-        if end is not None:
-            raise end
+                for scope in tuple(self._working):  # threads notice only this
+                    scope.cancel()
+                with anyio.CancelScope(shield=True), closing(self.pool):
+                    await self._jobs.close(CLOSE_S)
 
     async def _drain(self) -> None:
-        with anyio.move_on_after(self._drain_s) as drain, suppress(BusError):
-
-            async def until_lost() -> None:
-                await self.bus.wait_lost()
-                drain.cancel()
-
-            self.tasks.start_soon(until_lost)
-            for consumer in self.consumers:
-                await consumer.cancel()
-            for scope in self._waiting:
-                scope.cancel()
-            await self.requeue()
-            await self._jobs.wait_idle(self._drain_s)
-
-    async def requeue(self) -> None:
-        """Override to return messages to the broker that no job has begun with."""
+        with anyio.move_on_after(self._drain_s), suppress(BusError):
+            async with move_on_when(self.bus.wait_lost):
+                for consumer in self.consumers:
+                    await consumer.cancel()
+                for scope in self._waiting:
+                    scope.cancel()
+                for unread in tuple(self.ctx.mailbox.items):
+                    await self.on_message(unread)  # Its job sees `is_stopping` and does not call the handler.
+                await self._jobs.wait_idle(self._drain_s)

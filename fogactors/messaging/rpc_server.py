@@ -289,16 +289,11 @@ class _ServerActor(ConcurrentConsumer):
     async def on_message(self, message: _Received) -> None:
         self.start_job(self._serve, message)
 
-    async def requeue(self) -> None:
-        for each in [*self.ctx.mailbox.items]:
-            if isinstance(each, _Received):
-                await each.delivery.requeue()
-
     def _take(self, delivery: Delivery) -> None:
         now = self.ctx.now()
         self.put(_Received(delivery, now, self._unread_s(now)))
 
-    async def background(self) -> None:
+    async def monitor(self) -> None:
         """Notice when the event loop, or the whole process, has stood still."""
         while True:
             self._last_tick = self.ctx.now()

@@ -252,7 +252,7 @@ class Subscriber(ConcurrentConsumer):
     async def on_message(self, message: Delivery) -> None:
         self.start_job(self._work, message)
 
-    async def background(self) -> None:
+    async def monitor(self) -> None:
         """Report a full queue, unless the application declared it, in which case its limit is unknown."""
         spec, limit = self._spec, self._options.max_length
         while limit and (spec.is_ours or not spec.queue):
@@ -373,7 +373,7 @@ class Subscriber(ConcurrentConsumer):
             wait_s = step_for(wait_s, RETRY_STEPS_S)
             await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
         else:
-            self.tasks.start_soon(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
+            self.start_job(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
         return self._retried(wire, error, wait_s)
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
@@ -426,11 +426,10 @@ class Subscriber(ConcurrentConsumer):
         await delivery.ack()
 
     async def _retry_here(self, delivery: Delivery, wire: EventMessage, wait_s: float) -> None:
-        await anyio.sleep(wait_s)
-        if not self.is_stopping:
-            self.start_job(self._retry_now, delivery, wire)
-
-    async def _retry_now(self, delivery: Delivery, wire: EventMessage) -> None:
+        with self.waiting():
+            await anyio.sleep(wait_s)
+        if self.is_stopping:
+            return
         start_by = self._start_deadline()
         async with self._slots:
             await self._attempt(delivery, wire, start_by)
