@@ -20,7 +20,7 @@ import math
 import secrets
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -267,23 +267,18 @@ class Subscriber(ConcurrentConsumer):
 
     async def _work(self, delivery: Delivery) -> None:
         start_by = self._start_deadline()
-        crashes = delivery.delivery_count or 0
         try:
-            if crashes < SUSPECT:
+            if (delivery.delivery_count or 0) < SUSPECT:
                 async with self._slots:
                     return await self._handle(delivery, start_by)
-            async with self._isolation:  # it may crash the process, and should not take others with it
+            async with self._isolation, AsyncExitStack() as slots:  # It may crash the process, so it runs alone.
                 for _ in range(self._spec.concurrency):
-                    await self._slots.acquire()
-                try:
-                    await self._handle(delivery, start_by, crashes)
-                finally:
-                    for _ in range(self._spec.concurrency):
-                        self._slots.release()
+                    await slots.enter_async_context(self._slots)
+                await self._handle(delivery, start_by)
         except BusError:
             pass  # the connection is lost, and the broker delivers the event again
 
-    async def _handle(self, delivery: Delivery, start_by: float, crashes: int = 0) -> None:
+    async def _handle(self, delivery: Delivery, start_by: float) -> None:
         """Handle and settle an event. Raises `BusError` when it cannot be settled."""
         if self.is_stopping:
             return None
@@ -294,14 +289,15 @@ class Subscriber(ConcurrentConsumer):
         except WireError:
             return await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._options.source))
         try:
-            await self._handle_once(delivery, wire, start_by, crashes)
+            await self._handle_once(delivery, wire, start_by)
         except BusError:
             raise
         except Exception as error:  # a fault of ours: it ends this event, and not the subscription
             await self._reject(delivery, unhandled(delivery, error, utc_now(), self._options.source))
         return None
 
-    async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float, crashes: int) -> None:
+    async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
+        crashes = delivery.delivery_count or 0
         if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
             # Only the first: the others may just have been beside it, and are run alone.
             self._has_dead_lettered = True
