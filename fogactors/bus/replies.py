@@ -36,14 +36,15 @@ class ReplyQueue(Generic[R]):
         label: A part of the queue's name.
 
     Attributes:
+        name: The name of the queue.
         key: The `reply_to` of requests. It is valid only while the queue is open.
         pending: The requests by ID. Callers add and remove them; replies to other IDs are dropped.
     """
 
     def __init__(self, bus: Bus, label: str) -> None:
-        self.key = ""
+        self.name = self.key = ""
         self.pending: dict[str, R] = {}
-        self.consumer: Consumer | None = None
+        self._consumer: Consumer | None = None
         self._bus = bus
         self._label = label
         self._id = secrets.token_hex(8)
@@ -70,15 +71,15 @@ class ReplyQueue(Generic[R]):
             # The names change because the broker may keep a lost connection, and its queues, for a while.
             suffix = f"{self._id}-{connection:x}"
             self.key = reply_key(bus.user, suffix)
-            queue = await bus.open_exclusive(control_queue(bus.user, self._label, suffix), ((REPLIES, self.key),))
-            self.consumer = await bus.consume(queue, self._deliver, prefetch=PREFETCH, on_lost=self._on_lost)
+            self.name = await bus.open_exclusive(control_queue(bus.user, self._label, suffix), ((REPLIES, self.key),))
+            self._consumer = await bus.consume(self.name, self._deliver, prefetch=PREFETCH, on_lost=self._on_lost)
             self._connection = connection
 
     async def close(self) -> None:
         """Stop consuming and notify the pending requests."""
         self._on_lost("the client was closed")
-        if self.consumer is not None:
-            await self.consumer.close()
+        if self._consumer is not None:
+            await self._consumer.close()
 
     def _on_lost(self, reason: str) -> None:
         self._connection = 0

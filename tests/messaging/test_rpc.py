@@ -97,11 +97,6 @@ def name() -> str:
     return f"t{uuid4().hex[:8]}.rpc"
 
 
-def reply_queue(client: RPCClient) -> str:
-    assert client.replies.consumer is not None
-    return client.replies.consumer.queue
-
-
 async def asked(gate: Gate, count: int) -> None:
     await eventually(lambda: len(gate.asked) >= count, f"{count} requests have come")
 
@@ -549,7 +544,7 @@ async def test_losing_the_reply_queue_ends_calls_at_once(open_backend: OpenBacke
             for number in range(5):
                 tasks.start_soon(call, number)
             await asked(gate, 5)
-            old, began = reply_queue(client), time.monotonic()
+            old, began = client.replies.name, time.monotonic()
             await client.session.bus.delete(old)
             await eventually(lambda: len(errors) == 5, "all callers were told")
             assert time.monotonic() - began < 10  # of 30 s
