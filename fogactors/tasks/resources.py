@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
 from fogactors.calls import read_signature
-from fogactors.core.scopes import move_on_when
 from fogactors.errors import ConfigError, StoppedAtBoot
 
 if TYPE_CHECKING:
@@ -138,6 +137,7 @@ async def opened(
     from anyio.abc import TaskStatus
 
     from fogactors.core.owner import OwnedTaskGroup
+    from fogactors.core.scopes import move_on_when
 
     close, closed = anyio.Event(), anyio.Event()
 
