@@ -19,9 +19,22 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    cast,
+    overload,
+)
 
-from msgspec import UNSET, MsgspecError, Raw, Struct, UnsetType
+from msgspec import MsgspecError, Raw, Struct
 from msgspec.structs import replace
 
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, fingerprint, from_json, is_json, reason
@@ -41,7 +54,7 @@ from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
     from datetime import datetime
-    from typing import Self
+    from typing import Self, Unpack
 
     from fogactors.messages import Priority, TaskMessage
     from fogactors.tasks.client.handle import Handle, TaskClient
@@ -80,8 +93,9 @@ class Limit(Struct, frozen=True):
     per: tuple[str, ...]
 
     @classmethod
-    def parse(cls, at_once: object, rate: object, per: object, parameters: Collection[str]) -> Limit | None:
+    def parse(cls, options: DefinitionOptions, parameters: Collection[str]) -> Limit | None:
         """Return the limit that the options of `@task` describe, if any. Raises `ValueError`."""
+        at_once, rate, per = options.get("at_once"), options.get("rate"), options.get("per")
         if at_once is None and rate is None:
             if per is not None:
                 raise ValueError("per needs a limit to apply; add at_once=1 or rate='10/s'")
@@ -121,6 +135,38 @@ class Needs(NamedTuple):
     tier: str | None = None
     cpu: float | None = None
     memory_mb: int | None = None
+
+
+class _CommonOptions(TypedDict, total=False):
+    priority: Priority
+    tier: str | None
+    memory_mb: int | None
+    time_limit: float | None
+    retry: RetryPolicy | int | None
+    deadline_s: float | None
+    unique: Literal["args"] | None
+    unique_s: float | None
+
+
+class DefinitionOptions(_CommonOptions, total=False):
+    """The keyword arguments of `@task`."""
+
+    name: str | None
+    cpu: float | Literal[True] | None
+    process: bool
+    at_once: int | None
+    rate: str | None
+    per: str | None
+    registry: Registry | None
+
+
+class SubmitOptions(_CommonOptions, total=False):
+    """The keyword arguments of `TaskDef.options`."""
+
+    cpu: float | None
+    delay_s: float | None
+    not_before: datetime | None
+    idempotency_key: str | None
 
 
 class TaskOptions(Struct, frozen=True, kw_only=True):
@@ -321,22 +367,7 @@ class TaskDef(Generic[P, R]):
 
         return Handle(task_id, self, submitter, name=self.name)
 
-    def options(
-        self,
-        *,
-        priority: Priority | UnsetType = UNSET,
-        tier: str | UnsetType | None = UNSET,
-        cpu: float | UnsetType | None = UNSET,
-        memory_mb: int | UnsetType | None = UNSET,
-        time_limit: float | UnsetType | None = UNSET,
-        retry: RetryPolicy | int | UnsetType | None = UNSET,
-        deadline_s: float | UnsetType | None = UNSET,
-        delay_s: float | UnsetType | None = UNSET,
-        not_before: datetime | UnsetType | None = UNSET,
-        idempotency_key: str | UnsetType | None = UNSET,
-        unique: Literal["args"] | UnsetType | None = UNSET,
-        unique_s: float | UnsetType | None = UNSET,
-    ) -> Self:
+    def options(self, **options: Unpack[SubmitOptions]) -> Self:
         """Return a copy with other settings: `await client.submit(shrink.options(priority="high"), path)`.
 
         Settings that are not given stay; `None` removes one.
@@ -358,22 +389,8 @@ class TaskDef(Generic[P, R]):
         Raises:
             TaskDefinitionError: a value is invalid.
         """
-        given: dict[str, Any] = {
-            "priority": priority,
-            "tier": tier,
-            "cpu": cpu,
-            "memory_mb": memory_mb,
-            "time_limit": time_limit,
-            "retry": retry,
-            "deadline_s": deadline_s,
-            "delay_s": delay_s,
-            "not_before": not_before,
-            "idempotency_key": idempotency_key,
-            "unique": unique,
-            "unique_s": unique_s,
-        }
         derived = copy.copy(self)
-        derived._settings = _changed(self.name, self._settings, given)
+        derived._settings = _changed(self.name, self._settings, **options)
         return derived
 
     def ready(self) -> None:
@@ -499,7 +516,6 @@ class SyncTaskDef(TaskDef[P, R]):
 # -- the decorator ----------------------------------------------------------------------------------------------------
 
 
-# The overloads overlap because a coroutine is a value, too. Type checkers take the first one that fits.
 class Registry:
     """Tasks by name. `@task` uses `default_registry`, and a test may have its own."""
 
@@ -567,6 +583,7 @@ default_registry = Registry()
 """The registry that `@task` uses."""
 
 
+# The overloads overlap because a coroutine is a value, too. Type checkers take the first one that fits.
 class _Decorator(Protocol):
     @overload
     def __call__(  # pyright: ignore[reportOverlappingOverload]
@@ -592,47 +609,8 @@ class TaskDecorator:
     @overload
     def __call__(self, fn: Callable[P, R], /) -> SyncTaskDef[P, R]: ...
     @overload
-    def __call__(
-        self,
-        /,
-        *,
-        name: str | None = None,
-        priority: Priority = "normal",
-        tier: str | None = None,
-        cpu: float | Literal[True] | None = None,
-        memory_mb: int | None = None,
-        process: bool = False,
-        time_limit: float | None = None,
-        retry: RetryPolicy | int | None = None,
-        deadline_s: float | None = None,
-        at_once: int | None = None,
-        rate: str | None = None,
-        per: str | None = None,
-        unique: Literal["args"] | None = None,
-        unique_s: float | None = None,
-        registry: Registry | None = None,
-    ) -> _Decorator: ...
-    def __call__(
-        self,
-        fn: Callable[..., Any] | None = None,
-        /,
-        *,
-        name: str | None = None,
-        priority: Priority = "normal",
-        tier: str | None = None,
-        cpu: float | Literal[True] | None = None,
-        memory_mb: int | None = None,
-        process: bool = False,
-        time_limit: float | None = None,
-        retry: RetryPolicy | int | None = None,
-        deadline_s: float | None = None,
-        at_once: int | None = None,
-        rate: str | None = None,
-        per: str | None = None,
-        unique: Literal["args"] | None = None,
-        unique_s: float | None = None,
-        registry: Registry | None = None,
-    ) -> Any:
+    def __call__(self, /, **options: Unpack[DefinitionOptions]) -> _Decorator: ...
+    def __call__(self, fn: Callable[..., Any] | None = None, /, **options: Unpack[DefinitionOptions]) -> Any:
         """Make a function a task, bare (`@task`) or with settings (`@task(priority="high")`).
 
         Args:
@@ -655,34 +633,29 @@ class TaskDecorator:
 
         Raises:
             TaskDefinitionError: the function cannot be a task, or another one has its name.
+            TypeError: an option is unknown.
         """
+        if unknown := options.keys() - DefinitionOptions.__optional_keys__:
+            raise TypeError(f"@task got an unexpected keyword argument {min(unknown)!r}")
+        name, cpu = options.get("name"), options.get("cpu")
+        common = {key: value for key, value in options.items() if key in _CommonOptions.__optional_keys__}
 
         def define(fn: Callable[..., Any]) -> TaskDef[..., Any]:
             module = _import_name(getattr(fn, "__module__", ""))
             called = name or f"{module}.{getattr(fn, '__qualname__', type(fn).__name__)}"
-            settings = {
-                "priority": priority,
-                "tier": tier,
-                "cpu": None if isinstance(cpu, bool) else cpu,
-                "memory_mb": memory_mb,
-                "time_limit": time_limit,
-                "retry": retry,
-                "deadline_s": deadline_s,
-                "unique": unique,
-                "unique_s": unique_s,
-            }
+            settings = _changed(called, TaskOptions(), cpu=None if isinstance(cpu, bool) else cpu, **common)
             function = Function(fn, f"task {called}", TaskDefinitionError)
             if name is None and (not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"):
                 raise function.definition_error("it has no name of its own; give it one with @task(name=...)")
-            mode = _mode(called, function, module, process or cpu is True)
+            mode = _mode(called, function, module, options.get("process") or cpu is True)
             kind = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
-            definition = kind(function, called, module, mode, _changed(called, TaskOptions(), settings))
+            definition = kind(function, called, module, mode, settings)
             definition.service = self._service
             try:
-                definition.limit = Limit.parse(at_once, rate, per, function.parameters)
+                definition.limit = Limit.parse(options, function.parameters)
             except ValueError as error:
                 raise function.definition_error(str(error)) from None
-            (registry or self._registry).add(definition)
+            (options.get("registry") or self._registry).add(definition)
             return definition
 
         return define if fn is None else define(fn)
@@ -726,8 +699,7 @@ def _import_name(module: str) -> str:
     return "__main__"
 
 
-def _changed(name: str, settings: TaskOptions, changes: dict[str, Any]) -> TaskOptions:
-    given = {key: value for key, value in changes.items() if value is not UNSET}
+def _changed(name: str, settings: TaskOptions, /, **given: Any) -> TaskOptions:
     try:
         if "retry" in given and not isinstance(given["retry"], RetryPolicy):
             given["retry"] = RetryPolicy(attempts=1 + (given["retry"] or 0))

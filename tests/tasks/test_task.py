@@ -151,6 +151,18 @@ def test_an_invalid_setting_names_the_task_and_the_setting(wrong: dict[str, Any]
         resize.options(**wrong)
 
 
+@pytest.mark.parametrize("option", ["retries", "idempotency_key"])
+def test_decorator_rejects_unknown_and_submit_only_options(option: str) -> None:
+    with pytest.raises(TypeError, match=option):
+        define(module_level, **{option: "1"})
+
+
+@pytest.mark.parametrize("options", [{"retries": 1}, {"name": "other"}], ids=str)
+def test_options_rejects_unknown_and_definition_only_options(options: dict[str, Any]) -> None:
+    with pytest.raises(TypeError, match=next(iter(options))):
+        resize.options(**options)
+
+
 def test_options_return_a_copy() -> None:
     start = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
     changed = resize.options(priority="low", tier="heavy", time_limit=None, retry=None, not_before=start)
