@@ -101,6 +101,6 @@ def unimportable(settings: Settings) -> Iterator[Finding]:
 def overlong(settings: Settings, registry: Registry = default_registry) -> Iterator[Finding]:
     """Find tasks with a longer time limit than the broker waits for them."""
     for definition in registry.definitions():
-        problem = time_limit_error(definition.time_limit, settings.bus.max_time_limit_s)
+        problem = time_limit_error(definition.settings.time_limit, settings.bus.max_time_limit_s)
         if problem is not None:
             yield Finding("error", "bus.consumer_timeout_s", f"task {definition.name}: {problem}")

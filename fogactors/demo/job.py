@@ -302,7 +302,7 @@ class JobRun:
         row = Row(
             path=self._ledger.found.relative(file),
             kind=kind,
-            tier=task.needs.tier or "",
+            tier=task.settings.tier or "",
             priority=file.priority,
             state="failed",
             attempts=0,

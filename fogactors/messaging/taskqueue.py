@@ -498,7 +498,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
         self.qualname = function.name
         self.mode: Mode = "async" if function.is_async else "thread"
         self.fn = fn
-        self._settings = settings
+        self.settings = settings
         self._queue = queue
         self._data = function.data_decoder(QueueTask, data_type)
         self._args_shape = Any

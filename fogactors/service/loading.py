@@ -73,7 +73,8 @@ def _services_in(modules: Iterable[str]) -> Iterator[Service]:
 def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Finding]:
     for definition in registry.definitions():
         yield from _failure(key, definition.ready)
-        yield from _failure(key, partial(tiers.select, *definition.needs), f"task {definition.name}: ")
+        needs = definition.settings.tier, definition.settings.cpu, definition.settings.memory_mb
+        yield from _failure(key, partial(tiers.select, *needs), f"task {definition.name}: ")
 
 
 def _failure(key: str, validate: Callable[[], object], prefix: str = "") -> Iterator[Finding]:

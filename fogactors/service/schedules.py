@@ -126,26 +126,16 @@ class Schedules:
     def _define(self, call: TaskCall[Any], timing: Timing) -> Definition:
         if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ScheduleError(f"expected a call of a task, such as report.call(), not {call!r:.80}")
-        task = call.task
+        task, settings = call.task, call.task.settings
         if task.service is not self._service:
             raise ScheduleError(f"{task.name} is no task of service {self._service.name}; schedule it where it belongs")
-        if task.delay_s or task.not_before or task.idempotency_key:
+        if settings.delay_s or settings.not_before or settings.idempotency_key:
             raise ScheduleError("a run has its own time and id; leave out delay_s, not_before and idempotency_key")
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(f"its arguments have more than {ARGS_LIMIT} bytes; pass a reference to the data")
-        template = Template(
-            name=task.name,
-            args=call.args,
-            priority=task.priority,
-            tier=task.needs.tier,
-            cpu=task.needs.cpu,
-            memory_mb=task.needs.memory_mb,
-            max_attempts=task.retry.attempts,
-            time_limit=task.time_limit,
-            deadline_s=task.deadline_s,
-        )
+        template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
         # An option of the wrong type must fail here, and not in each worker that reads it from the store.
-        return decode(encode(Definition(timing=timing, task=template, retry_s=task.retry.max_s)), Definition)
+        return decode(encode(Definition(timing=timing, task=template, retry_s=settings.retry.max_s)), Definition)
 
 
 @contextmanager

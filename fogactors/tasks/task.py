@@ -25,7 +25,6 @@ from typing import (
     Final,
     Generic,
     Literal,
-    NamedTuple,
     ParamSpec,
     Protocol,
     TypedDict,
@@ -126,17 +125,6 @@ def _interval_s(rate: object) -> float:
     return int(found[2] or 1) * _UNITS_S[found[3]] / float(found[1])
 
 
-class Needs(NamedTuple):
-    """The resources of one attempt: a tier by name, or cores and MiB, for which the smallest tier that fits is chosen.
-
-    `memory_mb` is a limit for a task in a worker process. For other tasks it only decides when they may start.
-    """
-
-    tier: str | None = None
-    cpu: float | None = None
-    memory_mb: int | None = None
-
-
 class _CommonOptions(TypedDict, total=False):
     priority: Priority
     tier: str | None
@@ -214,6 +202,17 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
                 f"unique_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.unique_s!r}"
             )
 
+    def message_fields(self) -> dict[str, Any]:
+        """Return the fields of a `TaskMessage` that are the same for every call. `tier` may still be `None`."""
+        return {
+            "priority": self.priority,
+            "tier": self.tier,
+            "cpu": self.cpu,
+            "memory_mb": self.memory_mb,
+            "max_attempts": self.retry.attempts,
+            "time_limit": self.time_limit,
+        }
+
 
 class SubmitsTasks(Protocol):
     """The method that a task or a flow needs of its service."""
@@ -235,6 +234,7 @@ class TaskDef(Generic[P, R]):
         module: the module from which a worker process imports it.
         qualname: the name of the function in its module.
         mode: where it runs.
+        settings: its validated options.
     """
 
     service: SubmitsTasks | None = None
@@ -250,7 +250,7 @@ class TaskDef(Generic[P, R]):
         self.module = module
         self.qualname = function.name
         self.mode: Mode = mode
-        self._settings = settings
+        self.settings = settings
         self._contexts = tuple(function.pop_injected(Context))
         self._uses = function.pop_injected(Use)
         if self._uses and mode == "process":
@@ -269,56 +269,10 @@ class TaskDef(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<task {self.name} ({self.mode})>"
 
-    @property
-    def needs(self) -> Needs:
-        return Needs(self._settings.tier, self._settings.cpu, self._settings.memory_mb)
-
-    @property
-    def priority(self) -> Priority:
-        return self._settings.priority
-
-    @property
-    def time_limit(self) -> float | None:
-        """The time limit of one attempt, in seconds."""
-        return self._settings.time_limit
-
-    @property
-    def retry(self) -> RetryPolicy:
-        return self._settings.retry
-
-    @property
-    def deadline_s(self) -> float | None:
-        """Seconds after the submit. A task that has not started by then does not run."""
-        return self._settings.deadline_s
-
-    @property
-    def delay_s(self) -> float | None:
-        """Seconds from the submit to the earliest start, accurate to a second."""
-        return self._settings.delay_s
-
-    @property
-    def not_before(self) -> datetime | None:
-        return self._settings.not_before
-
-    @property
-    def idempotency_key(self) -> str | None:
-        """The key of this call. A second submit with the same task name and key makes no second task."""
-        return self._settings.idempotency_key
-
-    @property
-    def is_unique(self) -> bool:
-        """Whether its calls have an idempotency key: a given one, or that of their arguments."""
-        return self._settings.idempotency_key is not None or self._settings.unique is not None
-
-    @property
-    def unique_s(self) -> float | None:
-        """Seconds after a submit in which the same key makes no second task."""
-        return self._settings.unique_s
-
     def key_for(self, raw: Raw) -> str | None:
         """Return the idempotency key of a call: the given one, or that of `unique`. Raises `TaskArgumentError`."""
-        if self._settings.unique is None or self._settings.idempotency_key is not None:
-            return self._settings.idempotency_key
+        if self.settings.unique is None or self.settings.idempotency_key is not None:
+            return self.settings.idempotency_key
         try:
             return f"args:{self._arguments.fingerprint(raw)}"
         except BAD_VALUE as error:
@@ -390,7 +344,7 @@ class TaskDef(Generic[P, R]):
             TaskDefinitionError: a value is invalid.
         """
         derived = copy.copy(self)
-        derived._settings = _changed(self.name, self._settings, **options)
+        derived.settings = _changed(self.name, self.settings, **options)
         return derived
 
     def ready(self) -> None:

@@ -183,7 +183,7 @@ async def resubmitted(submitter: Submitter, unsent: Message) -> None:
 @pytest.mark.also_up
 @pytest.mark.versions
 async def test_killed_between_a_retry_and_the_ack_it_runs_once_more_within_its_cap_and_is_recorded_once(fog, tmp_path):
-    cap, at = tasks.fail.retry.attempts, urlsplit(fog.services.amqp_url)
+    cap, at = tasks.fail.settings.retry.attempts, urlsplit(fog.services.amqp_url)
     retries: list[TaskMessage] = []
     async with (
         TcpProxy.to(at.hostname, at.port) as proxy,

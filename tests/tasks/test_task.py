@@ -28,7 +28,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks import task as task_module
 from fogactors.tasks.retry import RetryPolicy
-from fogactors.tasks.task import Needs, Registry, TaskDef
+from fogactors.tasks.task import Registry, TaskDef, TaskOptions
 from tests.support.errors import Mentions, raises
 
 T = TypeVar("T")
@@ -93,8 +93,9 @@ async def test_an_async_task_can_be_awaited() -> None:
 
 def test_settings() -> None:
     assert (resize.name, resize.mode, resize.module) == ("resize", "async", __name__)
-    assert (resize.priority, resize.needs) == ("high", Needs(cpu=2.0, memory_mb=256))
-    assert (resize.time_limit, resize.deadline_s, resize.retry.attempts) == (30, 60, 4)
+    assert resize.settings == TaskOptions(
+        priority="high", cpu=2.0, memory_mb=256, time_limit=30, deadline_s=60, retry=RetryPolicy(attempts=4)
+    )
 
 
 def test_settings_have_defaults() -> None:
@@ -103,8 +104,8 @@ def test_settings_have_defaults() -> None:
 
     assert plain.name == f"{__name__}.test_settings_have_defaults.<locals>.plain"
     assert task_module.default_registry.get(plain.name) is plain
-    assert (plain.mode, plain.priority, plain.needs) == ("thread", "normal", Needs())
-    assert (plain.time_limit, plain.deadline_s, plain.retry) == (None, None, RetryPolicy())
+    assert (plain.mode, plain.settings.priority, plain.settings.tier) == ("thread", "normal", None)
+    assert (plain.settings.time_limit, plain.settings.deadline_s, plain.settings.retry) == (None, None, RetryPolicy())
 
 
 def module_level(n: int) -> int:
@@ -126,7 +127,7 @@ def test_cpu_true_means_a_process_and_a_number_means_cores(
     settings: dict[str, Any], mode: str, cpu: float | None
 ) -> None:
     definition = define(module_level, **settings)
-    assert (definition.mode, definition.needs.cpu) == (mode, cpu)
+    assert (definition.mode, definition.settings.cpu) == (mode, cpu)
 
 
 @pytest.mark.parametrize(
@@ -166,14 +167,21 @@ def test_options_rejects_unknown_and_definition_only_options(options: dict[str, 
 def test_options_return_a_copy() -> None:
     start = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
     changed = resize.options(priority="low", tier="heavy", time_limit=None, retry=None, not_before=start)
-    assert (changed.priority, changed.needs) == ("low", Needs("heavy", 2.0, 256))
-    assert (changed.time_limit, changed.retry.attempts, changed.not_before) == (None, 1, start)
-    assert (changed.deadline_s, changed.name) == (60, "resize")
-    assert (resize.priority, resize.time_limit, resize.not_before) == ("high", 30, None)
+    assert (changed.settings.priority, changed.settings.tier, changed.settings.cpu) == ("low", "heavy", 2.0)
+    assert (changed.settings.time_limit, changed.settings.retry.attempts, changed.settings.not_before) == (
+        None,
+        1,
+        start,
+    )
+    assert (changed.settings.deadline_s, changed.name) == (60, "resize")
+    assert (resize.settings.priority, resize.settings.time_limit, resize.settings.not_before) == ("high", 30, None)
     with raises(TaskDefinitionError, "not_before", "delay_s"):
         changed.options(delay_s=1)
-    assert changed.options(not_before=None, delay_s=1).delay_s == 1
-    assert (changed.options(idempotency_key="order-7").idempotency_key, changed.idempotency_key) == ("order-7", None)
+    assert changed.options(not_before=None, delay_s=1).settings.delay_s == 1
+    assert (changed.options(idempotency_key="order-7").settings.idempotency_key, changed.settings.idempotency_key) == (
+        "order-7",
+        None,
+    )
 
 
 async def coroutine() -> None: ...

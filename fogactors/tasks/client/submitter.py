@@ -103,7 +103,7 @@ class Submitter:
         self._bus = bus
         self._store = store
         self._timings = timings
-        self._tiers = tiers
+        self._select_tier = lru_cache(tiers.select)
         self._routes = routes or TaskRoutes(tiers.names)
         self._route = lru_cache(self._routes.of)
         self._publish_timeout_s = publish_timeout_s
@@ -207,23 +207,17 @@ class Submitter:
         return submitted
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
-        task, raw = call.task, call.args
+        task, settings = call.task, call.task.settings
         self._check_name(task)
-        needs = task.needs
-        id_ = await self._submit_raw(
+        id_ = await self.submit_raw(
             task.name,
-            raw,
-            tier=needs.tier,
-            cpu=needs.cpu,
-            memory_mb=needs.memory_mb,
-            priority=task.priority,
-            max_attempts=task.retry.attempts,
-            time_limit=task.time_limit,
-            not_before=task.not_before,
-            delay_s=task.delay_s,
-            deadline_s=task.deadline_s,
-            idempotency_key=task.key_for(raw),
-            unique_s=task.unique_s,
+            call.args,
+            not_before=settings.not_before,
+            delay_s=settings.delay_s,
+            deadline_s=settings.deadline_s,
+            idempotency_key=task.key_for(call.args),
+            unique_s=settings.unique_s,
+            **settings.message_fields(),
         )
         return Handle(id_, task, self, name=task.name)
 
@@ -260,43 +254,24 @@ class Submitter:
         Raises:
             FogError: what `submit` raises, except for errors that need the task's definition.
         """
-        id_ = await self._submit_raw(
-            name, args, tier=tier, not_before=not_before, delay_s=delay_s, deadline_s=deadline_s, **fields
-        )
-        return Handle(id_, None, self, name=name)
-
-    async def _submit_raw(
-        self,
-        name: str,
-        args: Raw,
-        *,
-        tier: str | None,
-        not_before: datetime | None,
-        delay_s: float | None,
-        deadline_s: float | None,
-        cpu: float | None = None,
-        memory_mb: int | None = None,
-        task_id: str | None = None,
-        **fields: Any,
-    ) -> str:
-        tier = self._tier_for(tier, cpu, memory_mb)
-        id_ = task_id or f"{self.id}-{next(self._number):x}"
+        id_ = fields.pop("task_id", None) or f"{self.id}-{next(self._number):x}"
         times = self._times(not_before, delay_s, deadline_s)
-        message = TaskMessage(id=id_, name=name, args=args, tier=tier, cpu=cpu, memory_mb=memory_mb, **times, **fields)
-        message.origin = self._route(message.priority, tier).queue
+        message = self._prepare(TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields))
         message.correlation_id = message.correlation_id or correlation_id() or id_
         message.causation_id = causation_id()
-        return await self._send(message, deadline_s)
+        return Handle(await self._send(message, deadline_s), None, self, name=name)
+
+    def _prepare(self, task: TaskMessage) -> TaskMessage:
+        """Check that a task can run, and fill in its tier and queue."""
+        if (problem := time_limit_error(task.time_limit, self._max_time_limit_s)) is not None:
+            raise TaskDefinitionError(f"task {task.name}: {problem}")
+        task.tier = self._select_tier(task.tier, task.cpu, task.memory_mb)
+        task.origin = self._route(task.priority, task.tier).queue
+        return task
 
     def queue_for(self, priority: Priority, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
         """Return the queue of a task with these needs. Raises `NoTierFits`."""
-        return self._route(priority, self._tier_for(tier, cpu, memory_mb)).queue
-
-    def _tier_for(self, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
-        """Return the tier of a task with these needs. Raises `NoTierFits`."""
-        if tier is None and cpu is None and memory_mb is None:
-            return self._tiers.lightest.name
-        return self._tiers.select(tier, cpu, memory_mb)
+        return self._route(priority, self._select_tier(tier, cpu, memory_mb)).queue
 
     @property
     def flows(self) -> FlowStore:
@@ -310,26 +285,18 @@ class Submitter:
     def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
         """Return the message of a step, for `Advancer` to publish when its turn comes. Any thread may call this."""
         self._check_name(task)
-        if (problem := time_limit_error(task.time_limit, self._max_time_limit_s)) is not None:
-            raise TaskDefinitionError(f"task {task.name}: {problem}")
-        needs, now = task.needs, self._now()
-        tier = self._tier_for(*needs)
-        return TaskMessage(
+        settings, now = task.settings, self._now()
+        message = TaskMessage(
             id=id_,
             name=task.name,
             args=args,
-            priority=task.priority,
-            tier=tier,
-            cpu=needs.cpu,
-            memory_mb=needs.memory_mb,
-            max_attempts=task.retry.attempts,
             created=now,
-            not_before=task.not_before,
-            wait_s=task.delay_s,
-            deadline=now + timedelta(seconds=task.deadline_s) if task.deadline_s else None,
-            time_limit=task.time_limit,
-            origin=self._route(task.priority, tier).queue,
+            not_before=settings.not_before,
+            wait_s=settings.delay_s,
+            deadline=now + timedelta(seconds=settings.deadline_s) if settings.deadline_s else None,
+            **settings.message_fields(),
         )
+        return self._prepare(message)
 
     async def resubmit(self, unsent: Message) -> Handle[Any]:
         """Publish the `unsent` message of a `BusError` again.
@@ -337,7 +304,7 @@ class Submitter:
         The task keeps its id. If the first publish did arrive, it may run twice, but it has one result. Raises what
         `submit` raises.
         """
-        task = decode(unsent.body, TaskMessage, unsent.content_type)
+        task = self._prepare(decode(unsent.body, TaskMessage, unsent.content_type))
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._now())
         task.hops += 1  # so that the executor checks for a result before it runs the task
@@ -433,9 +400,6 @@ class Submitter:
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its id, which is an older one if its idempotency key already has a task."""
-        problem = time_limit_error(task.time_limit, self._max_time_limit_s)
-        if problem is not None:
-            raise TaskDefinitionError(f"task {task.name}: {problem}")
         if task.idempotency_key is not None:
             return await self._keys.publish(task, task.idempotency_key)
         # Without a clock in common with the workers, the broker enforces the deadline.

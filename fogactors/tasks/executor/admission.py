@@ -122,7 +122,7 @@ class Admission:
                 if task.unknown_s:
                     raise UnknownTask(f"no executor knew it for {duration(task.unknown_s)}; {error}") from None
                 raise
-            limit_s = task.time_limit or definition.time_limit or self._time_limit_s
+            limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
             if (detail := time_limit_error(limit_s, self._longest_s)) is not None:
                 # The broker would redeliver it during each run.
                 raise TaskDefinitionError(detail)

@@ -154,7 +154,7 @@ class Attempt:
                 function that this returns is called when the thread ends.
             memory_mb: the memory limit of a worker process.
         """
-        limit_s = task.time_limit or definition.time_limit or self._time_limit_s
+        limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
         try:
             if definition.mode == "process":
                 return await self._in_process(task, definition, limit_s, memory_mb)
@@ -174,13 +174,15 @@ class Attempt:
             return FailedPermanently("bad_arguments", error_info(error))
         except _Remote as remote:
             failed = remote.failed
-            return self._failed(task, definition.retry, failed.error, failed.retryable, failed.retry_after_s)
+            return self._failed(task, definition.settings.retry, failed.error, failed.retryable, failed.retry_after_s)
         except (TimeLimitExceeded, MemoryLimitExceeded) as error:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "memory_limit"
-            retryable = definition.retry.retries(error)
-            return self._failed(task, definition.retry, error_info(error), retryable, None, reason=reason)
+            retryable = definition.settings.retry.retries(error)
+            return self._failed(task, definition.settings.retry, error_info(error), retryable, None, reason=reason)
         except Exception as caught:
-            return self._raised(task, definition.retry, caught.error if isinstance(caught, _Raised) else caught)
+            return self._raised(
+                task, definition.settings.retry, caught.error if isinstance(caught, _Raised) else caught
+            )
         # The work is done, so a value that cannot be stored must not cause another attempt.
         try:
             return self._bounded(Succeeded(definition.encode_result(returned)))

@@ -93,11 +93,8 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
         name=task.name,
         summary=(task.__doc__ or "").strip().partition("\n")[0],
         parameters=[_parameter(name, *each) for name, each in task.parameters.items()],
-        priority=task.priority,
-        **task.needs._asdict(),
-        max_attempts=task.retry.attempts,
-        time_limit=task.time_limit,
-        deadline_s=task.deadline_s,
+        deadline_s=task.settings.deadline_s,
+        **task.settings.message_fields(),
     )
 
 

@@ -207,7 +207,7 @@ class Plan:
         task, first = step.task, self._flow.first
         if task.service is not first.service:
             raise FlowDefinitionError(f"{first.name} and {task.name} belong to different services; a flow stays in one")
-        if task.is_unique:
+        if task.settings.unique or task.settings.idempotency_key is not None:
             raise FlowDefinitionError(
                 f"step {task.name} cannot have an idempotency key or be unique; use .options() to remove that"
             )

@@ -172,7 +172,7 @@ def _run(job: RunTask) -> Outcome:
     policy = RetryPolicy()
     try:
         definition = _find(job.module, job.name)
-        policy = definition.retry
+        policy = definition.settings.retry
         try:
             args, kwargs = definition.fill(job.args, job.about)
         except TaskArgumentError:
