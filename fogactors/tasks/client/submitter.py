@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import secrets
 from collections.abc import Callable, Iterable
@@ -115,8 +116,8 @@ class Submitter:
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._number = itertools.count(1)
-        self._waiting: dict[str, set[anyio.Event]] = {}
-        self._waits: set[anyio.CancelScope] = set()
+        self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
+        """The waits for each task: the event that wakes one, and the scope that cancels it."""
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
@@ -136,8 +137,9 @@ class Submitter:
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> bool | None:
         self._is_closed = True
-        for wait in self._waits:  # otherwise they would ask a closed store until their timeout
-            wait.cancel()
+        for waits in self._waiting.values():  # Otherwise they would poll a closed store until their timeout.
+            for scope in waits.values():
+                scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._tracker.close()
         await self.write_history()
@@ -347,10 +349,9 @@ class Submitter:
         return await waiting(lambda: self._wait(task_id, timeout))
 
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        event = anyio.Event()
-        self._waiting.setdefault(task_id, set()).add(event)
-        unavailable, scope = "", anyio.move_on_after(0 if self._is_closed else timeout)
-        self._waits.add(scope)
+        event, unavailable = asyncio.Event(), ""
+        waits = self._waiting.setdefault(task_id, {})
+        scope = waits[event] = anyio.move_on_after(0 if self._is_closed else timeout)
         try:
             with scope:
                 while True:
@@ -365,25 +366,15 @@ class Submitter:
                         return result
                     with anyio.move_on_after(self._timings.result_poll_s):
                         await event.wait()
-                    if event.is_set():  # the notification may come before a replica of the store has the result
-                        event = self._renew_event(task_id, event)
+                    event.clear()  # The notification may arrive before a replica of the store has the result.
             if self._is_closed:
                 text = "was closed; the task goes on, so ask for it by its id from one that is open"
                 raise SubmitterClosed(f"no result of {task_id}: what waited for it {text}")
             raise ResultTimeout(f"no result of {task_id} within {timeout:g} s; it may still run{unavailable}")
         finally:
-            self._waits.discard(scope)
-            waiting = self._waiting.get(task_id, set())
-            waiting.discard(event)
-            if not waiting:
-                self._waiting.pop(task_id, None)
-
-    def _renew_event(self, task_id: str, event: anyio.Event) -> anyio.Event:
-        fresh = anyio.Event()
-        waiting = self._waiting.setdefault(task_id, set())
-        waiting.discard(event)
-        waiting.add(fresh)
-        return fresh
+            del waits[event]
+            if not waits:
+                del self._waiting[task_id]
 
     def _times(self, not_before: datetime | None, delay_s: float | None, deadline_s: float | None) -> dict[str, Any]:
         """Return the fields of `TaskMessage` for its creation, its earliest start and its deadline."""
