@@ -13,7 +13,7 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from fogactors.calls import error_info, release_locals
 from fogactors.errors import TaskArgumentError, TaskResultError, UnknownTask
@@ -54,13 +54,15 @@ def main() -> None:
     # A handler instead of SIG_IGN, which programs that a task starts would inherit.
     signal.signal(signal.SIGINT, _ignore)
     pipe_in, pipe_out = _take_pipes()
-    while (command := _receive(pipe_in)) is not None:
-        reply = _handle(command)
+    while len(header := pipe_in.read(HEADER.size)) == HEADER.size:
+        (size,) = HEADER.unpack(header)
+        reply = _handle(decode_command(pipe_in.read(size)))
         try:
             frame = encode(reply)
         except (ValueError, MemoryError) as error:  # the result is too large, but the task has succeeded
             frame = encode(Done(note=error_info(error).message))
-        _send(pipe_out, frame)
+        pipe_out.write(frame)
+        pipe_out.flush()
 
 
 # -- the process ------------------------------------------------------------------------------------------------------
@@ -95,7 +97,7 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
     """Ignore Ctrl-C: the parent gets it, too, and decides."""
 
 
-def _take_pipes() -> tuple[int, int]:
+def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
     """Move the pipes to other descriptors, so that `print()` or `input()` in a task cannot disturb the protocol.
 
     Programs that the task starts do not inherit them. In a fork they are replaced: otherwise the pipe would stay open
@@ -115,29 +117,7 @@ def _take_pipes() -> tuple[int, int]:
         os.dup2(null, pipe_out, inheritable=False)
 
     os.register_at_fork(after_in_child=detach)
-    return pipe_in, pipe_out
-
-
-def _receive(fd: int) -> Command | None:
-    header = _read(fd, HEADER.size)
-    return decode_command(_read(fd, HEADER.unpack(header)[0])) if header else None
-
-
-def _read(fd: int, size: int) -> bytes:
-    """Return exactly `size` bytes, or none at the end of the input. The parent may have ended within a frame."""
-    data = bytearray()
-    while len(data) < size:
-        chunk = os.read(fd, size - len(data))
-        if not chunk:
-            return b""
-        data += chunk
-    return bytes(data)
-
-
-def _send(fd: int, frame: bytes) -> None:
-    view = memoryview(frame)
-    while view:
-        view = view[os.write(fd, view) :]
+    return os.fdopen(pipe_in, "rb", closefd=False), os.fdopen(pipe_out, "wb", closefd=False)
 
 
 # -- the tasks --------------------------------------------------------------------------------------------------------
