@@ -28,7 +28,7 @@ from fogactors.errors import (
 from fogactors.messages import ErrorInfo, Reason, TaskMessage
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.jobs import Job, TimeLimits
-from fogactors.tasks.process.frames import Done, Failed, Mismatched, Skipped
+from fogactors.tasks.process.frames import Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay
 from fogactors.tasks.task import TaskDef
@@ -283,8 +283,6 @@ class Attempt:
                 return self._bounded(Succeeded(Raw(value), note))
             case Mismatched(reason):
                 return Mismatch(reason)
-            case Skipped():
-                return Succeeded(_NULL)
             case Failed():
                 if outcome.error.type == TaskArgumentError.__name__:
                     raise TaskArgumentError(outcome.error.message)

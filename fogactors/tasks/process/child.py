@@ -30,7 +30,6 @@ from fogactors.tasks.process.frames import (
     Outcome,
     Reply,
     RunTask,
-    Skipped,
     decode_command,
     encode,
 )
@@ -167,7 +166,7 @@ def _run(job: RunTask) -> Outcome:
                 returned = asyncio.run(returned)
     except Skip as skip:
         release_locals(skip)
-        return Skipped(error_info(skip).message)
+        return Done()
     except BaseException as error:  # also SystemExit and KeyboardInterrupt, which must not end this process
         return _failed(error, policy)
     try:

@@ -58,16 +58,10 @@ class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
-    """The answer of a task that returned. `value` is JSON; `note` says why there is none, as in `TaskResult`."""
+    """The answer of a task that returned or raised `Skip`. `value` is JSON; `note` is as in `TaskResult`."""
 
     value: bytes = b"null"
     note: str | None = None
-
-
-class Skipped(Struct, frozen=True, array_like=True, tag="skipped"):
-    """The answer of a task that raised `Skip`."""
-
-    reason: str
 
 
 class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
@@ -91,7 +85,7 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
 
 
 Command = Initialize | ImportModule | RunTask
-Outcome = Done | Skipped | Mismatched | Failed
+Outcome = Done | Mismatched | Failed
 Reply = ChildReady | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
-from fogactors.tasks.process.frames import Done, Failed, Outcome, Skipped
+from fogactors.tasks.process.frames import Done, Failed, Outcome
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
@@ -130,7 +130,7 @@ async def test_retry_and_skip_are_returned_as_data() -> None:
     async with ProcessPool(1) as pool:
         asked = await failure(pool, "fail", how="retry")
         assert (asked.error.type, asked.retryable, asked.retry_after_s) == ("Retry", True, 30)
-        assert await run(pool, "fail", how="skip") == Skipped("nothing new")
+        assert await run(pool, "fail", how="skip") == Done()
 
 
 @pytest.mark.parametrize(
