@@ -40,7 +40,6 @@ from fogactors.tasks.tracing import traceparent
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from types import TracebackType
     from typing import Self
 
@@ -130,14 +129,13 @@ class ProcessPool:
 
     A program that a task starts is killed with its worker process, unless it opens a session of its own. If the parent
     is killed with SIGKILL, only the worker processes end, because the signal for that is not inherited. Standard output
-    and error of a task go to the parent's standard error.
+    and error of a task go to the parent's standard error. Processes inherit the environment except for `FOGACTORS_*`,
+    which may contain passwords.
 
     Args:
         size: the largest number of processes.
         recycle_after: tasks after which a process is replaced, in case its libraries leak memory.
         start_s: seconds that a process may take to start, and again to import a task's module.
-        env: additional environment variables. The children inherit the others except `FOGACTORS_*`, which may hold
-            passwords.
         timings: internal timeouts and intervals.
     """
 
@@ -147,14 +145,11 @@ class ProcessPool:
         *,
         recycle_after: int = RECYCLE_AFTER,
         start_s: float = START_TIMEOUT_S,
-        env: Mapping[str, str] | None = None,
         timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
         self._timings = timings
-        self._size = size
         self._recycle_after = recycle_after
         self._start_s = start_s
-        self._env = dict(env or {})
         self._slots = anyio.Semaphore(size, fast_acquire=True)
         self._children: set[_Child] = set()
         # A stack: the child that worked last has warm caches, and the others can stay swapped out.
@@ -240,8 +235,7 @@ class ProcessPool:
         if is_worker_process():  # a script that starts tasks when it is imported would start processes without end
             raise StartFailed("a worker process starts no others; start the work under `if __name__ == '__main__'`")
         path = _import_path()
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
-        env = {**inherited, **self._env}
+        env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
         pythonpath = env.get("PYTHONPATH")
         env["PYTHONPATH"] = os.pathsep.join(path)
         command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child", str(os.getpid())]

@@ -177,7 +177,8 @@ async def test_a_child_can_import_the_same_modules_as_its_parent(
     monkeypatch.delenv("PYTHONPATH", raising=False)
     async with ProcessPool(1) as pool:
         assert await pool.run("only_here", "only_here.path", b"{}", timeout=5) == Done(b"null")
-    async with ProcessPool(1, env={"PYTHONPATH": "/mine"}) as pool:
+    monkeypatch.setenv("PYTHONPATH", "/mine")
+    async with ProcessPool(1) as pool:
         assert await pool.run("only_here", "only_here.path", b"{}", timeout=5) == Done(b'"/mine"')
 
 
@@ -292,8 +293,11 @@ async def test_children_end_with_a_killed_parent(tmp_path: Path) -> None:
 
 
 @both_loops
-async def test_a_process_that_does_not_start_raises(capfd: pytest.CaptureFixture[str]) -> None:
-    async with ProcessPool(1, env={"PYTHONMALLOC": "nonsense"}) as pool:
+async def test_a_process_that_does_not_start_raises(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONMALLOC", "nonsense")
+    async with ProcessPool(1) as pool:
         with raises(StartFailed, 1):
             await run(pool, "add", a=1)
         assert pool.pids() == ()
