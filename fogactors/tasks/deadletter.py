@@ -101,10 +101,10 @@ def from_task(
     )
 
 
-def reply_to_of(delivery: Delivery) -> str | None:
-    """Return the `reply_to` of a task that the broker has dead-lettered; `None` if it has none or is no task."""
+def try_decode_task(message: Delivery | DeadLetter) -> TaskMessage | None:
+    """Return the task in a message's body, or `None` if the body is not a task."""
     try:
-        return decode(delivery.body, TaskMessage, delivery.content_type).reply_to
+        return decode(message.body, TaskMessage, message.content_type)
     except WireError:
         return None
 
@@ -124,9 +124,7 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
             return decode(delivery.body, DeadLetter)
         except WireError:
             return unreadable(delivery, DeadLetter, at, worker)
-    try:
-        task = decode(delivery.body, TaskMessage, delivery.content_type)
-    except WireError:
+    if (task := try_decode_task(delivery)) is None:
         return unreadable(delivery, TaskMessage, at, worker)
     death = delivery.death
     match death.reason if death is not None else "no reason given":
@@ -298,7 +296,7 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     """
     if not dead_letter.body:
         raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: it holds no body")
-    task = _task(dead_letter)
+    task = try_decode_task(dead_letter)
     origin = dead_letter.origin or (task.origin if task is not None else None)
     if not origin:
         raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: the queue that it came from is not known")
@@ -327,13 +325,6 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     # Only tasks of a user's own queue have a level. Such a queue has its own delay queue.
     key = work_delay_queue(origin) if task is not None and task.level is not None else due_queue(origin)
     return Replay(retry_exchange(step_for(rest_s, RETRY_STEPS_S)), key, message)
-
-
-def _task(dead_letter: DeadLetter) -> TaskMessage | None:
-    try:
-        return decode(dead_letter.body, TaskMessage, dead_letter.content_type)
-    except WireError:
-        return None
 
 
 def entry_of(dead_letter: DeadLetter, offset: int) -> DeadLetterEntry:

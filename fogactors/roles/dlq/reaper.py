@@ -36,7 +36,7 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
-from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
+from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
 from fogactors.roles.dlq.indexer import DLQIndexer
@@ -49,8 +49,8 @@ from fogactors.tasks.deadletter import (
     publish_dead_letter,
     publish_update,
     replay_of,
-    reply_to_of,
     result_of,
+    try_decode_task,
     unhandled,
     unreadable,
 )
@@ -132,13 +132,12 @@ class DLQReaper(ConsumerActor):
         dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
-            result = result_of(dead_letter)
-            if result is not None:
-                await self._finish(result, reply_to_of(delivery))
+            result, task = result_of(dead_letter), try_decode_task(delivery)
+            if result is not None and task is not None:
+                await self._finish(result, task.reply_to)
+                if self._history is not None:
+                    self._history.add(task, dead_letter.origin, result.state, result.finished, error=result.error)
             held.finished = True
-            if result is not None and self._history is not None:
-                task = decode(delivery.body, TaskMessage, delivery.content_type)
-                self._history.add(task, dead_letter.origin, result.state, result.finished, error=result.error)
         if not held.stored:
             await self._store_dead_letter(dead_letter)
             held.stored = True
