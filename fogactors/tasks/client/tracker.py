@@ -123,12 +123,13 @@ class Tracker:
             text = f"{task_id} is not recorded as cancelled: {unavailable}; {notified}; cancel it again"
             raise type(unavailable)(text) from unavailable
         if record.state != "cancelled":
+            outcome = "been given up" if record.state == "worker_lost" else record.state
             return Cancellation(
                 task_id=task_id,
                 state=record.state,
                 found="not held",
                 worker=record.worker,
-                note=f"it had already {_FINISHED[record.state]}",
+                note=f"it had already {outcome}",
             )
         try:
             held = await self._ask("cancel", task_id, wait_s)
@@ -221,15 +222,6 @@ class Tracker:
             await self._open_bus()
         replies = await self._commands.ask(command, task_id=task_id, wait_s=wait_s, enough=enough)
         return next((held for held in map(_held, replies) if held is not None), None)
-
-
-_FINISHED: Final[dict[TaskState, str]] = {
-    "succeeded": "succeeded",
-    "failed": "failed",
-    "cancelled": "been cancelled",
-    "expired": "expired",
-    "worker_lost": "been given up",
-}
 
 
 def _held(reply: ControlReply) -> HeldTaskStatus | None:
