@@ -75,8 +75,7 @@ class Resource(Generic[T]):
         import asyncio
 
         loop = asyncio.get_running_loop()
-        opens = asynccontextmanager(self._function) if self._is_async else _in_threads(self._function)
-        held = opens()
+        held = asynccontextmanager(self._function)() if self._is_async else _in_threads(self._function)
         self._values[loop] = await held.__aenter__()
 
         async def close() -> None:
@@ -181,15 +180,11 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> No
         wait_s = min(2 * wait_s, MAX_RETRY_S)
 
 
-def _in_threads(function: Callable[[], Iterator[T]]) -> Callable[[], Any]:
-    """Return a context manager whose two halves run in threads, because they may block."""
+@asynccontextmanager
+async def _in_threads(function: Callable[[], Generator[T]]) -> AsyncGenerator[T]:
+    """Open and close a synchronous resource in threads, because both may block."""
+    import anyio.to_thread
 
-    @asynccontextmanager
-    async def opens() -> AsyncGenerator[T]:
-        import anyio.to_thread
-
-        held = contextmanager(cast("Callable[[], Generator[T]]", function))()
-        yield await anyio.to_thread.run_sync(held.__enter__, abandon_on_cancel=True)
-        await anyio.to_thread.run_sync(held.__exit__, None, None, None, abandon_on_cancel=True)
-
-    return opens
+    held = contextmanager(function)()
+    yield await anyio.to_thread.run_sync(held.__enter__, abandon_on_cancel=True)
+    await anyio.to_thread.run_sync(held.__exit__, None, None, None, abandon_on_cancel=True)
