@@ -115,7 +115,7 @@ class Submitter:
         self._keys = IdempotencyKeys(store, self._publish, idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
-        self._number = itertools.count(1)
+        self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
         """The waits for each task: the event that wakes one, and the scope that cancels it."""
         self._is_closed = False
@@ -211,17 +211,16 @@ class Submitter:
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task, settings = call.task, call.task.settings
         self._check_name(task)
-        id_ = await self.submit_raw(
-            task.name,
-            call.args,
-            not_before=settings.not_before,
-            delay_s=settings.delay_s,
-            deadline_s=settings.deadline_s,
+        message = TaskMessage(
+            id=next(self._ids),
+            name=task.name,
+            args=call.args,
             idempotency_key=task.key_for(call.args),
             unique_s=settings.unique_s,
+            **self._times(settings.not_before, settings.delay_s, settings.deadline_s),
             **settings.message_fields(),
         )
-        return Handle(id_, task, self, name=task.name)
+        return Handle(await self._send(_correlate(message), settings.deadline_s), task, self, name=task.name)
 
     def _check_name(self, task: TaskDef[..., Any]) -> None:
         if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
@@ -256,12 +255,10 @@ class Submitter:
         Raises:
             FogError: what `submit` raises, except for errors that need the task's definition.
         """
-        id_ = fields.pop("task_id", None) or f"{self.id}-{next(self._number):x}"
+        id_ = fields.pop("task_id", None) or next(self._ids)
         times = self._times(not_before, delay_s, deadline_s)
-        message = self._prepare(TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields))
-        message.correlation_id = message.correlation_id or correlation_id() or id_
-        message.causation_id = causation_id()
-        return Handle(await self._send(message, deadline_s), None, self, name=name)
+        message = TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields)
+        return Handle(await self._send(_correlate(message), deadline_s), None, self, name=name)
 
     def _prepare(self, task: TaskMessage) -> TaskMessage:
         """Check that a task can run, and fill in its tier and queue."""
@@ -282,7 +279,7 @@ class Submitter:
 
     def submission(self, flow: Flow[R]) -> Submission[R]:
         """Return the submission of a flow, which has not begun."""
-        return Submission(flow, f"{self.id}-{next(self._number):x}", self._step_message, self._advancer)
+        return Submission(flow, next(self._ids), self._step_message, self._advancer)
 
     def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
         """Return the message of a step, for `Advancer` to publish when its turn comes. Any thread may call this."""
@@ -306,7 +303,7 @@ class Submitter:
         The task keeps its id. If the first publish did arrive, it may run twice, but it has one result. Raises what
         `submit` raises.
         """
-        task = self._prepare(decode(unsent.body, TaskMessage, unsent.content_type))
+        task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._now())
         task.hops += 1  # so that the executor checks for a result before it runs the task
@@ -391,6 +388,7 @@ class Submitter:
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its id, which is an older one if its idempotency key already has a task."""
+        self._prepare(task)
         if task.idempotency_key is not None:
             return await self._keys.publish(task, task.idempotency_key)
         # Without a clock in common with the workers, the broker enforces the deadline.
@@ -441,6 +439,13 @@ class Submitter:
             except StoreError:
                 pass  # unavailable, or without permission: the handles poll
             await anyio.sleep(self._timings.retry_s)
+
+
+def _correlate(task: TaskMessage) -> TaskMessage:
+    """Link a new task to the message that is being handled, if any."""
+    task.correlation_id = task.correlation_id or correlation_id() or task.id
+    task.causation_id = causation_id()
+    return task
 
 
 def _until(not_before: datetime, now: datetime) -> float:
