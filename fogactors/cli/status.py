@@ -18,7 +18,7 @@ from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table
 from fogactors.cli.queues import consumer_lines, queue_table
 from fogactors.observe.terminal import create_console
-from fogactors.ops.problems import Problem, problems_of
+from fogactors.ops.problems import Problem, count_of, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
 from fogactors.text import printable
@@ -75,7 +75,7 @@ def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
     if not problems:
         yield _line("all is well", "green")
         return
-    yield _line(f"{len(problems)} problem{'' if len(problems) == 1 else 's'}", "bold red")
+    yield _line(count_of(len(problems), "problem"), "bold red")
     for problem in problems:
         yield Text()
         yield _line(problem.summary, "bold")

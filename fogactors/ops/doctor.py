@@ -1,5 +1,4 @@
-"""The settings of an installation that lose messages or stop workers some day: one function each, in the order of the
-output.
+"""Checks for settings that will eventually lose messages or stop workers.
 
 `fogactors.ops.problems` has what is wrong at the moment. Both are `Problem`s.
 """
@@ -7,7 +6,7 @@ output.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final, Literal
 
 from msgspec import Struct
@@ -18,8 +17,7 @@ from fogactors.config.container import OWN_MB, low_memory_warning, memory_limit_
 from fogactors.config.settings import Settings, users_of
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable
-from fogactors.ops.problems import RULES as STATUS_RULES
-from fogactors.ops.problems import Problem, dead_letters
+from fogactors.ops.problems import Problem, count_of, problems_of
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
 from fogactors.wire.access import is_on_broker, permissions
@@ -36,7 +34,7 @@ class Installation(Struct, frozen=True, kw_only=True):
 
     Attributes:
         differences: Between the settings and the broker.
-        rights: What each user of the broker may do, as the management API says; `None`: unknown.
+        rights: What each user of the broker may do, as the management API says; empty if unknown.
         limit_mb: The memory of the container that this process runs in; `None`: it has no limit.
         unchecked: What could not be looked at, and why.
     """
@@ -44,7 +42,7 @@ class Installation(Struct, frozen=True, kw_only=True):
     settings: Settings
     snapshot: SystemStatus
     differences: tuple[Difference, ...] = ()
-    rights: tuple[dict[str, Any], ...] | None = None
+    rights: tuple[dict[str, Any], ...] = ()
     limit_mb: int | None = None
     unchecked: tuple[str, ...] = ()
 
@@ -55,7 +53,7 @@ async def read_installation(settings: Settings) -> Installation:
     if settings.uses_up or snapshot.broker.error:
         return Installation(settings=settings, snapshot=snapshot, limit_mb=limit_mb)
     differences: tuple[Difference, ...] = ()
-    rights: tuple[dict[str, Any], ...] | None = None
+    rights: tuple[dict[str, Any], ...] = ()
     unchecked: list[str] = []
     if not (snapshot.store.sync or snapshot.store.error):
         unchecked.append(
@@ -85,26 +83,22 @@ async def read_installation(settings: Settings) -> Installation:
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: first what keeps the installation from working, then its settings."""
     # Dead letters are failures of the application, not of the installation.
-    now = [problem for rule in STATUS_RULES if rule is not dead_letters for problem in rule(setup.snapshot)]
-    return now + [problem for rule in RULES for problem in rule(setup)]
+    current = [problem for problem in problems_of(setup.snapshot) if problem.code != "dead_letters"]
+    checks = (_check_redis, _check_version, _check_topology, _check_permissions, _check_container)
+    return current + [problem for check in checks for problem in check(setup)]
 
 
-# -- Redis
-
-
-def redis_evicts(setup: Installation) -> Iterator[Problem]:
-    eviction = setup.snapshot.store.eviction
-    if eviction not in (None, "noeviction"):
+def _check_redis(setup: Installation) -> Iterator[Problem]:
+    store, history = setup.snapshot.store, setup.settings.history
+    if store.eviction not in (None, "noeviction"):
         yield Problem(
             "store_eviction",
-            f"Redis may throw data away when its memory is full: maxmemory-policy is {eviction}",
+            f"Redis may throw data away when its memory is full: maxmemory-policy is {store.eviction}",
             "Results and leases would vanish, and tasks would run twice.",
             "redis-cli CONFIG SET maxmemory-policy noeviction    (and in redis.conf)",
         )
 
-
-def redis_not_persistent(setup: Installation) -> Iterator[Problem]:
-    if setup.snapshot.store.append_only is False:
+    if store.append_only is False:
         yield Problem(
             "store_not_persistent",
             "Redis does not write its data to disk: appendonly is no",
@@ -112,9 +106,6 @@ def redis_not_persistent(setup: Installation) -> Iterator[Problem]:
             "redis-cli CONFIG SET appendonly yes    (and in redis.conf)",
         )
 
-
-def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
-    store = setup.snapshot.store
     if store.append_only and store.sync not in (None, "always"):
         yield Problem(
             "store_fsync",
@@ -123,9 +114,6 @@ def redis_syncs_late(setup: Installation) -> Iterator[Problem]:
             "redis-cli CONFIG SET appendfsync always    (and in redis.conf)",
         )
 
-
-def history_too_large(setup: Installation) -> Iterator[Problem]:
-    store, history = setup.snapshot.store, setup.settings.history
     if history.retention_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
             "history_too_large",
@@ -135,10 +123,7 @@ def history_too_large(setup: Installation) -> Iterator[Problem]:
         )
 
 
-# -- RabbitMQ
-
-
-def problematic_version(setup: Installation) -> Iterator[Problem]:
+def _check_version(setup: Installation) -> Iterator[Problem]:
     kind, _, text = setup.snapshot.broker.kind.partition(" ")
     numbers = text.split(".")
     if kind != "RabbitMQ" or not all(number.isdecimal() for number in numbers[:2]):
@@ -161,7 +146,7 @@ def problematic_version(setup: Installation) -> Iterator[Problem]:
         )
 
 
-def consumer_timeout_too_short(setup: Installation) -> Iterator[Problem]:
+def _check_topology(setup: Installation) -> Iterator[Problem]:
     changed = [each for each in setup.differences if _kind(each) == "timeout"]
     if changed:
         found = "its default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
@@ -173,22 +158,18 @@ def consumer_timeout_too_short(setup: Installation) -> Iterator[Problem]:
             "fogactors topology apply",
         )
 
-
-def operator_policy(setup: Installation) -> Iterator[Problem]:
     for todo, changed in _group_by_fix(setup, "operator").items():
         yield Problem(
             "operator_policy",
-            f"an operator policy changes {_count(changed, 'limit')} of our queues: {changed[0].summary}",
+            f"an operator policy changes {count_of(len(changed), 'limit')} of our queues: {changed[0].summary}",
             "Messages may vanish or be refused though our own policies are right.",
             todo,
         )
 
-
-def topology_differs(setup: Installation) -> Iterator[Problem]:
     for todo, changed in _group_by_fix(setup, "other").items():
         yield Problem(
             "topology_mismatch",
-            f"{_count(changed, 'difference')} between the settings and the broker: {changed[0].summary}",
+            f"{count_of(len(changed), 'difference')} between the settings and the broker: {changed[0].summary}",
             "Workers may refuse to start, or queues have other limits than you think (`fogactors topology diff`).",
             todo,
         )
@@ -215,8 +196,8 @@ def _kind(difference: Difference) -> Literal["timeout", "operator", "other"]:
     return "timeout" if difference.what.endswith(" consumer-timeout") else "other"
 
 
-def missing_permission(setup: Installation) -> Iterator[Problem]:
-    if setup.rights is None:
+def _check_permissions(setup: Installation) -> Iterator[Problem]:
+    if not setup.rights:
         return
     existing = {row["user"]: row for row in setup.rights}
     tiers, vhost = [tier.name for tier in setup.settings.tiers], parse_hosts(setup.settings.bus.url).vhost
@@ -236,10 +217,7 @@ def missing_permission(setup: Installation) -> Iterator[Problem]:
             )
 
 
-# -- this machine
-
-
-def container_too_small(setup: Installation) -> Iterator[Problem]:
+def _check_container(setup: Installation) -> Iterator[Problem]:
     largest = setup.settings.tiers[-1]
     if text := low_memory_warning(largest.name, largest.memory_mb, setup.limit_mb):
         yield Problem(
@@ -248,21 +226,3 @@ def container_too_small(setup: Installation) -> Iterator[Problem]:
             "This matters only where executors run in this container.",
             f"docker update --memory {largest.memory_mb + OWN_MB}m CONTAINER",
         )
-
-
-RULES: Final[tuple[Callable[[Installation], Iterator[Problem]], ...]] = (
-    redis_evicts,
-    redis_not_persistent,
-    redis_syncs_late,
-    history_too_large,
-    problematic_version,
-    consumer_timeout_too_short,
-    operator_policy,
-    topology_differs,
-    missing_permission,
-    container_too_small,
-)
-
-
-def _count(things: list[Difference], what: str) -> str:
-    return f"{len(things)} {what}{'' if len(things) == 1 else 's'}"

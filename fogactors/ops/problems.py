@@ -1,12 +1,9 @@
-"""The problems of an installation that `fogactors status` knows: one function each, in the order of the output.
-
-A function takes the facts and yields its problems, so that a test needs no broker.
-"""
+"""The problems that `fogactors status` reports. They depend only on a snapshot, so tests need no broker."""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct, field
@@ -40,13 +37,11 @@ class Problem(Struct, frozen=True):
 
 def problems_of(snapshot: SystemStatus) -> list[Problem]:
     """Return all problems, the most urgent first."""
-    return [problem for rule in RULES for problem in rule(snapshot)]
+    checks = (_check_broker, _check_store, _check_workers, _check_queues, _check_reaper, _check_clocks)
+    return [problem for check in checks for problem in check(snapshot)]
 
 
-# -- the broker
-
-
-def broker_down(snapshot: SystemStatus) -> Iterator[Problem]:
+def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.broker.error:
         yield Problem(
             "broker_unavailable",
@@ -55,8 +50,6 @@ def broker_down(snapshot: SystemStatus) -> Iterator[Problem]:
             "rabbitmq-diagnostics check_running    (on the broker's machine)",
         )
 
-
-def broker_alarm(snapshot: SystemStatus) -> Iterator[Problem]:
     for node in snapshot.broker.nodes:
         for alarm in node.alarms:
             hint = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
@@ -74,8 +67,6 @@ def broker_alarm(snapshot: SystemStatus) -> Iterator[Problem]:
             "df -h    (is the disk full?)",
         )
 
-
-def cluster_member_down(snapshot: SystemStatus) -> Iterator[Problem]:
     nodes = snapshot.broker.nodes
     down = [node.name for node in nodes if not node.running]
     left = len(nodes) - len(down)
@@ -88,25 +79,13 @@ def cluster_member_down(snapshot: SystemStatus) -> Iterator[Problem]:
         )
 
 
-# -- the store
-
-
-def store_down(snapshot: SystemStatus) -> Iterator[Problem]:
-    if snapshot.store.error:
-        yield Problem(
-            "store_unavailable",
-            snapshot.store.error,
-            f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING} until the store is back.",
-            "redis-cli ping    (on its machine)",
-        )
-
-
-def store_read_only(snapshot: SystemStatus) -> Iterator[Problem]:
+def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
-    if not store.write_error:
-        return
-    impact = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING}."
-    if "READONLY" in store.write_error or store.role == "slave":
+    impact = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING} until the store recovers."
+    grow = "redis-cli CONFIG SET maxmemory SIZE"
+    if store.error:
+        yield Problem("store_unavailable", store.error, impact, "redis-cli ping    (on its machine)")
+    elif "READONLY" in store.write_error or (store.write_error and store.role == "slave"):
         yield Problem(
             "store_is_replica",
             f"the store at {store.address} is a replica",
@@ -114,32 +93,22 @@ def store_read_only(snapshot: SystemStatus) -> Iterator[Problem]:
             "let [store] url lead to the master",
         )
     elif "OOM" in store.write_error or "maxmemory" in store.write_error:
-        yield Problem(
-            "store_full", f"the store at {store.address} is full", impact, "redis-cli CONFIG SET maxmemory SIZE"
-        )
-    else:
+        yield Problem("store_full", f"the store at {store.address} is full", impact, grow)
+    elif store.write_error:
         yield Problem(
             "store_unwritable", f"the store takes no writes: {store.write_error}", impact, "redis-cli INFO persistence"
         )
-
-
-def store_nearly_full(snapshot: SystemStatus) -> Iterator[Problem]:
-    store = snapshot.store
-    if store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb and not store.write_error:
+    elif store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb:
         yield Problem(
             "store_nearly_full",
             f"the store has {store.used_mb:g} of its {store.max_mb:g} MiB in use",
             "When it is full it takes no results.",
-            "redis-cli CONFIG SET maxmemory SIZE",
+            grow,
         )
 
 
-# -- queues
-
-
-def no_topology(snapshot: SystemStatus) -> Iterator[Problem]:
-    queues = snapshot.queues
-    if queues and not queues.note and all(queue.name != DLQ for queue in queues.queues):
+def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
+    if snapshot.queues and not snapshot.queues.note and _queue(snapshot, DLQ) is None:
         yield Problem(
             "no_topology",
             f"the broker has no queue {DLQ}",
@@ -147,9 +116,7 @@ def no_topology(snapshot: SystemStatus) -> Iterator[Problem]:
             "fogactors topology apply",
         )
 
-
-def no_worker(snapshot: SystemStatus) -> Iterator[Problem]:
-    """Find queues from which nobody takes what waits, by the command that would."""
+    # Queues without a consumer are grouped by the command that starts one.
     found: dict[str, list[QueueState]] = {}
     for queue in _application_queues(snapshot):
         if queue.ready and not queue.consumers and not queue.is_paused and not _is_helped(queue, snapshot):
@@ -158,14 +125,12 @@ def no_worker(snapshot: SystemStatus) -> Iterator[Problem]:
         waiting = sum(queue.ready for queue in queues)
         yield Problem(
             "no_worker",
-            f"{', '.join(queue.name for queue in queues)}: {_count(waiting, 'message')} {_waits(waiting)}, and nobody "
-            f"takes {'it' if waiting == 1 else 'them'}",
+            f"{', '.join(queue.name for queue in queues)}: {count_of(waiting, 'message')} {_waits(waiting)}, "
+            f"and nobody takes {'it' if waiting == 1 else 'them'}",
             "There is no worker, or it is paused (`fogactors resume`).",
             command,
         )
 
-
-def no_matching_worker(snapshot: SystemStatus) -> Iterator[Problem]:
     if beats := [beat for beat in snapshot.processes or () if beat.unknown]:
         names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
         nodes = ", ".join(sorted({beat.node for beat in beats}))
@@ -178,18 +143,16 @@ def no_matching_worker(snapshot: SystemStatus) -> Iterator[Problem]:
         )
 
 
-def queue_paused(snapshot: SystemStatus) -> Iterator[Problem]:
+def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _application_queues(snapshot):
         if queue.is_paused and queue.ready:
             yield Problem(
                 "queue_paused",
-                f"{queue.name} is paused, and {_count(queue.ready, 'task')} {_waits(queue.ready)} in it",
+                f"{queue.name} is paused, and {count_of(queue.ready, 'task')} {_waits(queue.ready)} in it",
                 "No executor takes them until somebody resumes the queue.",
                 f"fogactors resume --queue {shlex.quote(queue.name)}",
             )
 
-
-def queue_full(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _application_queues(snapshot):
         limit = queue.max_length
         if limit is None or queue.ready < NEAR * limit:
@@ -207,26 +170,21 @@ def queue_full(snapshot: SystemStatus) -> Iterator[Problem]:
         )
 
 
-def results_pending(snapshot: SystemStatus) -> Iterator[Problem]:
+def _check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
     queue = _queue(snapshot, RESULTS_PENDING)
     if queue and queue.ready:
         is_reaped = queue.consumers > 0
         yield Problem(
             "results_pending",
-            f"{_count(queue.ready, 'result')} {_waits(queue.ready)} in {RESULTS_PENDING}",
+            f"{count_of(queue.ready, 'result')} {_waits(queue.ready)} in {RESULTS_PENDING}",
             "The store did not take them, so nobody sees them yet. "
             + ("dlq-reaper copies them when it does." if is_reaped else "dlq-reaper would copy them, and none runs."),
             "fogactors nodes" if is_reaped else "fogactors run dlq-reaper",
         )
 
-
-# -- dead letters
-
-
-def no_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
     queue = _queue(snapshot, DLQ)
     if queue and not queue.consumers:
-        wait = f" {_count(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
+        wait = f" {count_of(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
         yield Problem(
             "no_reaper",
             "no dlq-reaper runs",
@@ -234,24 +192,19 @@ def no_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
             "fogactors run dlq-reaper",
         )
 
-
-def dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:
     letters = snapshot.letters
     if letters and letters.last:
         last = letters.last
         yield Problem(
             "dead_letters",
-            f"{_count(letters.count, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
+            f"{count_of(letters.count, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
             f"{last.error or last.reason}",
             "These were given up on. Look at them, then replay or purge them.",
             "fogactors dlq list",
         )
 
 
-# -- processes
-
-
-def clock_skew(snapshot: SystemStatus) -> Iterator[Problem]:
+def _check_clocks(snapshot: SystemStatus) -> Iterator[Problem]:
     skews = {
         beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_WARNING_S
     }
@@ -262,25 +215,6 @@ def clock_skew(snapshot: SystemStatus) -> Iterator[Problem]:
             "Tasks do not depend on it, but the times in its log and its TLS do.",
             "timedatectl set-ntp true    (on that machine)",
         )
-
-
-RULES: Final[tuple[Callable[[SystemStatus], Iterator[Problem]], ...]] = (
-    broker_down,
-    broker_alarm,
-    cluster_member_down,
-    store_down,
-    store_read_only,
-    store_nearly_full,
-    no_topology,
-    no_worker,
-    no_matching_worker,
-    queue_paused,
-    queue_full,
-    results_pending,
-    no_reaper,
-    dead_letters,
-    clock_skew,
-)
 
 
 # -- queues and their workers
@@ -343,7 +277,8 @@ def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
 # -- words
 
 
-def _count(number: int, what: str) -> str:
+def count_of(number: int, what: str) -> str:
+    """Return a number with its noun, such as `1 task` or `1,200 tasks`."""
     return f"{number:,} {what}{'' if number == 1 else 's'}"
 
 
