@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Any, Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference
@@ -29,7 +29,7 @@ ANY: Final = (".*", "^.*$")
 """Permissions that miss nothing."""
 
 
-class Installation(Struct, frozen=True, kw_only=True):
+class Installation(Struct, kw_only=True):
     """An installation and its settings.
 
     Attributes:
@@ -44,40 +44,27 @@ class Installation(Struct, frozen=True, kw_only=True):
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] = ()
     limit_mb: int | None = None
-    unchecked: tuple[str, ...] = ()
+    unchecked: list[str] = field(default_factory=list[str])
 
 
 async def read_installation(settings: Settings) -> Installation:
     """Ask the broker and the store. Raises what `read_status` raises."""
-    snapshot, limit_mb = await read_status(settings), memory_limit_mb()
+    snapshot = await read_status(settings)
+    setup = Installation(settings=settings, snapshot=snapshot, limit_mb=memory_limit_mb())
     if settings.uses_up or snapshot.broker.error:
-        return Installation(settings=settings, snapshot=snapshot, limit_mb=limit_mb)
-    differences: tuple[Difference, ...] = ()
-    rights: tuple[dict[str, Any], ...] = ()
-    unchecked: list[str] = []
+        return setup
     if not (snapshot.store.sync or snapshot.store.error):
-        unchecked.append(
-            f"{'appendfsync' if snapshot.store.eviction else 'settings'} of Redis, which this user may not read"
-        )
+        hidden = "appendfsync" if snapshot.store.eviction else "settings"
+        setup.unchecked.append(f"{hidden} of Redis, which this user may not read")
+    reading = "topology"
     try:
         async with open_management(settings) as management:
-            differences = tuple(await management.diff(topology_of(settings)))
+            setup.differences = tuple(await management.diff(topology_of(settings)))
+            reading = "permissions"
+            setup.rights = tuple(await management.permissions())
     except (AccessRefused, BusUnavailable) as error:
-        unchecked.append(f"topology: {error}")
-    else:
-        try:
-            async with open_management(settings) as management:
-                rights = tuple(await management.permissions())
-        except (AccessRefused, BusUnavailable) as error:
-            unchecked.append(f"permissions: {error}")
-    return Installation(
-        settings=settings,
-        snapshot=snapshot,
-        differences=differences,
-        rights=rights,
-        limit_mb=limit_mb,
-        unchecked=tuple(unchecked),
-    )
+        setup.unchecked.append(f"{reading}: {error}")
+    return setup
 
 
 def findings_of(setup: Installation) -> list[Problem]:

@@ -130,25 +130,20 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         BusUnavailable: The broker does not answer.
         AccessRefused: It refuses the login.
     """
-    note = journal_error = ""
     settings, paused = clients.settings, frozenset[str]()
     try:
-        if settings.uses_up:
-            measured = await _read_embedded(settings.bus.url)
-            found, journal_error = measured.queues, measured.journal_error
-        else:
-            found = await _read_rabbitmq(settings)
+        found = await (_read_embedded(settings.bus.url) if settings.uses_up else _read_rabbitmq(settings))
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
-        found, note = await _by_declares(clients, names), f"the other columns are unknown: {error}"
+        found = Queues(queues=tuple(await _by_declares(clients, names)), note=f"the other columns are unknown: {error}")
     system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
     with anyio.move_on_after(PAUSED_S), suppress(StoreError):
         store = await clients.open_store()
         paused = await store.members(PAUSED_QUEUES)
-    queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found), system)
+    queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found.queues), system)
     if names:
         queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
         delayed = 0
-    return Queues(queues=queues, delayed=delayed, note=note, journal_error=journal_error)
+    return replace(found, queues=queues, delayed=delayed)
 
 
 def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
@@ -203,7 +198,7 @@ async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str
 # -- RabbitMQ
 
 
-async def _read_rabbitmq(settings: Settings) -> list[QueueState]:
+async def _read_rabbitmq(settings: Settings) -> Queues:
     async with open_management(settings) as management:
         rows = await management.queues()
         if rows and not any("messages_ready" in row for row in rows):
@@ -212,7 +207,7 @@ async def _read_rabbitmq(settings: Settings) -> list[QueueState]:
         waiting = [it for it in queues if it.ready and not (it.is_feed or delayed_s(it.name))]
         longest = sorted(waiting, key=lambda queue: -queue.ready)[:AGED]
         ages = {queue.name: await _estimate_oldest(management, queue.name) for queue in longest}
-        return [replace(queue, oldest_s=ages.get(queue.name)) for queue in queues]
+        return Queues(queues=tuple(replace(queue, oldest_s=ages.get(queue.name)) for queue in queues))
 
 
 async def _estimate_oldest(management: Management, queue: str) -> float | None:
@@ -286,18 +281,11 @@ class Measure(Struct, frozen=True):
     seconds: float = MEASURE_S
 
 
-class Measured(Struct, frozen=True):
-    """The answer. `journal_error` is as in `Queues`."""
-
-    queues: list[QueueState]
-    journal_error: str = field(name="trouble")
-
-
 @asynccontextmanager
 async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerator[None]:
     """Measure the queues of a broker when a command calls for it."""
 
-    async def measure(request: Measure) -> Measured:
+    async def measure(request: Measure) -> Queues:
         before, started_at = broker.depths(), anyio.current_time()
         await anyio.sleep(request.seconds)
         passed_s = anyio.current_time() - started_at
@@ -306,7 +294,7 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
         queues = [it if it.is_feed else replace(it, oldest_s=_waited_s(broker.head(it.name))) for it in queues]
         queues = _with_consumers(queues, broker.consumers())
-        return Measured(queues, broker.journal.last_error if broker.journal else "")
+        return Queues(queues=tuple(queues), journal_error=broker.journal.last_error if broker.journal else "")
 
     async with RPCServer(session, QUEUES, concurrency=100) as server:
         server.register_handler(measure)
@@ -350,6 +338,6 @@ def _length(depth: QueueDepth) -> int:
     return depth.ready + depth.unsettled + depth.stalled
 
 
-async def _read_embedded(url: str) -> Measured:
+async def _read_embedded(url: str) -> Queues:
     async with RPCClient(url, name="fogactors queues") as client:
-        return await client.call(QUEUES, Measure(), returns=Measured, timeout=REPLY_TIMEOUT_S)
+        return await client.call(QUEUES, Measure(), returns=Queues, timeout=REPLY_TIMEOUT_S)

@@ -41,7 +41,7 @@ class BrokerNode(Struct, frozen=True, kw_only=True):
     data_dir: str = ""
 
 
-class BrokerStatus(Struct, frozen=True, kw_only=True):
+class BrokerStatus(Struct, kw_only=True):
     """The broker.
 
     Attributes:
@@ -57,7 +57,7 @@ class BrokerStatus(Struct, frozen=True, kw_only=True):
     nodes: tuple[BrokerNode, ...] = ()
 
 
-class StoreStatus(Struct, frozen=True, kw_only=True):
+class StoreStatus(Struct, kw_only=True):
     """The store.
 
     Attributes:
@@ -96,7 +96,7 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
     errors: tuple[DeadLetterEntry, ...] = ()
 
 
-class SystemStatus(Struct, frozen=True, kw_only=True):
+class SystemStatus(Struct, kw_only=True):
     """An installation. `at`: by the store's clock. `None`: unknown, because the broker or the store does not answer."""
 
     at: datetime
@@ -125,28 +125,16 @@ async def read_status(
     if settings.store.url.startswith("memory:"):
         raise ConfigError("[store] url names no store; name the Redis of the workers, e.g. by FOGACTORS_STORE__URL")
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
-    asked: list[tuple[BrokerStatus, Queues | None]] = []
-    stored: list[tuple[StoreStatus, datetime, tuple[Heartbeat, ...] | None, DeadLetterSummary | None]] = []
-
-    async def ask_broker() -> None:
-        asked.append(await _read_broker(clients))
-
-    async def ask_store() -> None:
-        stored.append(await _read_store(clients, before and before.letters))
-
-    async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as asking:
-        asking.start_soon(ask_broker)
-        asking.start_soon(ask_store)
-    (broker, queues), (store_status, at, processes, letters) = asked[0], stored[0]
-    return SystemStatus(
-        at=at,
+    status = SystemStatus(
+        at=datetime.now(UTC),
         tiers=tuple(tier.name for tier in settings.tiers),
-        broker=broker,
-        store=store_status,
-        queues=queues,
-        processes=processes,
-        letters=letters,
+        broker=BrokerStatus(address=_address(settings.bus.url)),
+        store=StoreStatus(address=_address(settings.store.url)),
     )
+    async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as readers:
+        readers.start_soon(_read_broker, clients, status)
+        readers.start_soon(_read_store, clients, status, before and before.letters)
+    return status
 
 
 def _address(url: str) -> str:
@@ -157,25 +145,24 @@ def _address(url: str) -> str:
 # -- the broker
 
 
-async def _read_broker(clients: Clients) -> tuple[BrokerStatus, Queues | None]:
-    settings = clients.settings
-    address = _address(settings.bus.url)
+async def _read_broker(clients: Clients, status: SystemStatus) -> None:
+    """Fill in `broker` and `queues`."""
     try:
         bus = await clients.open_bus()
         version = ".".join(map(str, bus.version))
-        queues = await read_queues(clients)
+        status.queues = await read_queues(clients)
     except BusUnavailable as error:
-        return BrokerStatus(address=address, error=str(error)), None
-    if settings.uses_up:
-        return BrokerStatus(address=address, kind=UP), queues
-    try:
-        async with open_management(settings) as management:
+        status.broker.error = str(error)
+        return
+    if clients.settings.uses_up:
+        status.broker.kind = UP
+        return
+    with suppress(BusUnavailable, AccessRefused):  # `Queues.note` reports the cause.
+        async with open_management(clients.settings) as management:
             rows = await management.nodes()
-    except (BusUnavailable, AccessRefused):  # the note of the queues says why
-        return BrokerStatus(address=address, kind=f"RabbitMQ {version}"), queues
-    version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
-    nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
-    return BrokerStatus(address=address, kind=f"RabbitMQ {version}", nodes=nodes), queues
+        version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
+        status.broker.nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
+    status.broker.kind = f"RabbitMQ {version}"
 
 
 def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
@@ -189,37 +176,31 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 # -- the store
 
 
-async def _read_store(
-    clients: Clients, known: DeadLetterSummary | None
-) -> tuple[StoreStatus, datetime, tuple[Heartbeat, ...] | None, DeadLetterSummary | None]:
-    address, at = _address(clients.settings.store.url), datetime.now(UTC)
-    processes: tuple[Heartbeat, ...] | None = None
-    letters: DeadLetterSummary | None = None
+async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterSummary | None) -> None:
+    """Fill in `at`, `store`, `processes` and `letters`."""
     try:
         store = await clients.open_store()
-        at = store.clock.now()
-        status = await _describe(store, address, clients.settings.uses_up)
-        with suppress(StoreUnavailable):  # a replica may refuse to forget old heartbeats
-            processes = tuple(await store.heartbeats())
-            letters = await _read_dead_letters(store, known)
+        status.at = store.clock.now()
+        if clients.settings.uses_up:
+            status.store.kind = UP
+        else:
+            status.store = _redis_status(status.store.address, await store.transport.describe())
     except StoreUnavailable as error:
-        status = StoreStatus(address=address, error=str(error))
-    return status, at, processes, letters
-
-
-async def _describe(store: Store, address: str, is_embedded: bool) -> StoreStatus:
-    write_error = ""
+        status.store.error = str(error)
+        return
     try:
         await store.check_writable()
     except StoreUnavailable as error:
-        write_error = str(error)
-    if is_embedded:
-        return StoreStatus(address=address, kind=UP, write_error=write_error)
-    info = await store.transport.describe()
+        status.store.write_error = str(error)
+    with suppress(StoreUnavailable):  # A replica may reject the removal of old heartbeats.
+        status.processes = tuple(await store.heartbeats())
+        status.letters = await _read_dead_letters(store, known)
+
+
+def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:
     return StoreStatus(
         address=address,
         kind=f"Redis {info.get('redis_version', '')}".strip(),
-        write_error=write_error,
         role=info.get("role"),
         used_mb=_mb(info.get("used_memory")),
         max_mb=_mb(info.get("maxmemory")),
