@@ -459,17 +459,7 @@ def _changed(dead_letter: DeadLetter, change: Change) -> DeadLetter:
 
 async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, replay: bool, json: bool) -> int:
     async with _operator(settings) as operator:
-        now = await operator.get(new.id)
-        if (now.state, now.generation, now.revision) != (entry.state, entry.generation, entry.revision):
-            raise FogError(f"dead letter {new.id!r} was replayed or edited meanwhile; nothing was changed")
-        await operator.append(new)
-        if replay:
-            await operator.replay_one(entry, new)
-        elif not await operator.wait_indexed(new):
-            print_stderr(
-                f"{new.id} is edited, but not yet in the index: until dlq-reaper runs, a replay uses the old arguments"
-            )
-            return EXIT_FAILED
+        await operator.save(entry, new, replay=replay)
     if json:
         print_json({"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay})
     else:

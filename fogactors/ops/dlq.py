@@ -449,24 +449,34 @@ class Operator:
                     return self.tally
         return self.tally
 
-    async def append(self, dead_letter: DeadLetter) -> None:
-        """Append an edited letter to the stream. Raises `BusError`, and then nothing has changed."""
-        message = Message(encode(dead_letter), type=DEAD_LETTER_TYPE, correlation_id=dead_letter.correlation_id)
-        await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
+    async def save(self, entry: DeadLetterEntry, new: DeadLetter, *, replay: bool, timeout: float = 5.0) -> None:
+        """Store an edited dead letter, then replay it or wait until it is indexed.
 
-    async def wait_indexed(self, dead_letter: DeadLetter, timeout: float = 5.0) -> bool:
-        """Wait until the index has a stored letter, and return whether it has. Until then a replay by id would use the
-        old revision."""
+        Args:
+            entry: The index entry from before the edit.
+            new: The result of `edited`.
+            replay: Whether to replay the new revision.
+            timeout: Seconds to wait for the index.
+
+        Raises:
+            FogError: The dead letter was changed concurrently, it was not indexed in time, or a server failed.
+        """
+        current = await self.get(new.id)
+        if (current.state, current.generation, current.revision) != ("parked", entry.generation, entry.revision):
+            raise FogError(f"dead letter {new.id!r} was replayed or edited meanwhile; nothing was changed")
+        message = Message(encode(new), type=DEAD_LETTER_TYPE, correlation_id=new.correlation_id)
+        await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
+        if replay:
+            await self.replay_one(entry, new)
+            return
         with anyio.move_on_after(timeout):
-            while True:
-                known = await self.store.dlq.get(dead_letter.id)
-                if known is not None and (known.generation, known.revision) >= (
-                    dead_letter.generation,
-                    dead_letter.revision,
-                ):
-                    return True
+            while (current.generation, current.revision) < (new.generation, new.revision):
                 await anyio.sleep(0.05)
-        return False
+                current = await self.get(new.id)
+            return
+        raise FogError(
+            f"{new.id} is edited, but not yet indexed: until dlq-reaper runs, a replay uses the old arguments"
+        )
 
     async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter) -> None:
         """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""

@@ -283,11 +283,7 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     known = [each for each in signatures.values() if each.name == task.name]
     if len(known) == 1:  # otherwise no worker runs, or two services use this name
         _check(known[0].parameters, by_name)
-    await operator.append(new)
-    if form.get("replay"):
-        await operator.replay_one(entry, new)
-    elif not await operator.wait_indexed(new):
-        raise FogError(f"{new.id} is edited, but until a dlq-reaper runs, a replay uses the old arguments")
+    await operator.save(entry, new, replay=bool(form.get("replay")))
     return new.id
 
 

@@ -1,17 +1,20 @@
 """What an operator does with dead letters, on the embedded services."""
 
+from functools import partial
+
 import anyio
 import pytest
 from msgspec import Raw
 
 from fogactors.bus import Message
-from fogactors.errors import BusUnavailable, DeadLetterMissing, StoreUnavailable, TaskArgumentError, WireError
+from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreUnavailable, TaskArgumentError, WireError
 from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode, encode
 from tests.ops.dlq_support import EVERYTHING, NOW, desk, letter_of
 from tests.support.errors import Mentions, raises
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -292,9 +295,10 @@ async def test_a_replay_after_an_edit_takes_the_edited_one():
         await here.park(letter, letter_of("b"))
         operator = here.operator()
         new = edited(await operator.read(await operator.get("a")), b'{"a":7,"b":7}', add)
-        await operator.append(new)
-        await here.catch_up()
-        assert await operator.wait_indexed(new)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(partial(operator.save, await operator.get("a"), new, replay=False))
+            await eventually(lambda: len(here.broker.read("dlq.parked")) == 3, "the new revision")
+            await here.catch_up()
         assert (await operator.replay(EVERYTHING)).done == 2
         found = {each.id: bytes(each.args) for each in await here.tasks()}
         assert found == {"a": b'{"a":7,"b":7}', "b": b'{"a":1,"b":2}'}
@@ -304,8 +308,8 @@ async def test_an_edit_that_nobody_indexes_is_noticed():
     async with desk() as here:
         await here.park(letter_of("a"))
         new = edited(letter_of("a"), b'{"a":7}', add)
-        await here.operator().append(new)
-        assert not await here.operator().wait_indexed(new, timeout=0.1)
+        with raises(FogError, "dlq-reaper"):
+            await here.operator().save(await here.index.get("a"), new, replay=False, timeout=0.1)
 
 
 # -- purge, export, look
