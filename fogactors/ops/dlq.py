@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
-from types import TracebackType
 from typing import Any, Final, Literal
 
 import anyio
@@ -173,15 +172,6 @@ class StreamReader:
         self._ahead: Delivery | None = None
         self._gone = range(0)
 
-    async def __aenter__(self) -> StreamReader:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
-    ) -> None:
-        with anyio.move_on_after(CLOSE_S, shield=True):
-            await self._close()
-
     async def read(self, entry: DeadLetterEntry) -> DeadLetter:
         """Return the letter of an entry of the index.
 
@@ -210,15 +200,12 @@ class StreamReader:
     async def history(self, entry: DeadLetterEntry, end: int) -> list[HistoryEntry]:
         """Return everything that the stream has about a letter, oldest first. Reads the stream up to the offset
         `end`."""
-        return [event async for record in self._records(end) if (event := _past(record, entry.id)) is not None]
-
-    async def _records(self, end: int) -> AsyncIterator[Delivery]:
         await self._open("first")
-        while True:
-            record = await self._receive()
-            yield record
-            if stream_offset(record) >= end:
-                return
+        events: list[HistoryEntry] = []
+        while self._next <= end:
+            if event := _past(await self._receive(), entry.id):
+                events.append(event)
+        return events
 
     async def _at(self, offset: int) -> Delivery | None:
         """Return the record at an offset; None: the stream has dropped it."""
@@ -236,7 +223,7 @@ class StreamReader:
                 return None
 
     async def _open(self, offset: int | Literal["first"]) -> None:
-        await self._close()
+        await self.aclose()
         self._incoming, self._ahead = asyncio.Queue(), None
         put = self._incoming.put_nowait
         self._consumer = await self._bus.consume(DLQ_STREAM, put, prefetch=PREFETCH, on_lost=put, offset=offset)
@@ -257,10 +244,11 @@ class StreamReader:
         await delivery.ack()
         return delivery
 
-    async def _close(self) -> None:
+    async def aclose(self) -> None:
+        """Close the consumer, even if the caller is cancelled."""
         consumer, self._consumer = self._consumer, None
         if consumer is not None:
-            with suppress(BusError):
+            with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
                 await consumer.close()
 
 
@@ -392,12 +380,12 @@ class Operator:
 
     async def read(self, entry: DeadLetterEntry) -> DeadLetter:
         """Return the letter itself. Raises `DeadLetterMissing` when the stream no longer has it."""
-        async with StreamReader(self._bus) as reader:
+        async with aclosing(StreamReader(self._bus)) as reader:
             return await reader.read(entry)
 
     async def history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
         """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
-        async with StreamReader(self._bus) as reader:
+        async with aclosing(StreamReader(self._bus)) as reader:
             return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
 
     async def lag(self) -> str | None:
@@ -495,7 +483,7 @@ class Operator:
         for id_, error in (await missing(self.store, selection)).items():
             self._report(error)
             self.tally.failed[id_] = error
-        async with StreamReader(self._bus) as reader:
+        async with aclosing(StreamReader(self._bus)) as reader:
             async for batch in find(self.store, selection):
                 for entry in batch:
                     await self._attempt(entry, lambda entry=entry: act(reader, entry))

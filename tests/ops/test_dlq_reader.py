@@ -1,5 +1,7 @@
 """Letters of the stream by their offsets: what is read, what is not there, and how often the stream is opened."""
 
+from contextlib import aclosing
+
 import anyio
 import anyio.lowlevel
 import pytest
@@ -36,7 +38,7 @@ async def test_forwards_it_is_one_consumer_however_scattered():
         letters = [letter_of(f"a-{n}") for n in range(1_000)]
         await here.park(*letters)
         bus = Counting(here.bus)
-        async with StreamReader(bus) as reader:
+        async with aclosing(StreamReader(bus)) as reader:
             for entry in entries(letters)[3::100]:
                 assert (await reader.read(entry)).id == entry.id
         assert bus.opened == [3]
@@ -49,7 +51,7 @@ async def test_a_wide_gap_is_jumped_and_backwards_works_too():
         letters = [letter_of(f"a-{n}") for n in range(700)]
         await here.park(*letters)
         bus, known = Counting(here.bus), entries(letters)
-        async with StreamReader(bus) as reader:
+        async with aclosing(StreamReader(bus)) as reader:
             for n in (0, 600, 601, 5, 5):
                 assert (await reader.read(known[n])).id == f"a-{n}"
         assert bus.opened == [0, 600, 5, 5]
@@ -63,7 +65,7 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
         for stored in stream._log[:6]:
             stored.expires = 0.0
         bus, known = Counting(here.bus), entries(letters)
-        async with StreamReader(bus) as reader:
+        async with aclosing(StreamReader(bus)) as reader:
             for entry in known[:6]:
                 with raises(DeadLetterMissing, code="expired"):
                     await reader.read(entry)
@@ -76,19 +78,19 @@ async def test_what_the_stream_has_forgotten_is_missing_and_looked_for_once():
 async def test_another_message_in_its_place_is_not_taken_for_it(other):
     async with desk() as here:
         await here.bus.publish(DLQ_STREAM, "", Message(b"{}")) if other is None else await here.park(other)
-        async with StreamReader(here.bus) as reader:
+        async with aclosing(StreamReader(here.bus)) as reader:
             with raises(DeadLetterMissing, code="replaced"):
                 await reader.read(entry_of(letter_of("a"), 0))
 
 
 async def test_an_offset_that_never_comes_is_not_waited_for_without_end():
-    async with desk() as here, StreamReader(here.bus, timeout=0.1) as reader:
+    async with desk() as here, aclosing(StreamReader(here.bus, timeout=0.1)) as reader:
         with anyio.fail_after(5), raises(BusUnavailable, 7):
             await reader.read(entry_of(letter_of("a"), 7))
 
 
 async def test_a_lost_connection_is_an_error_at_once():
-    async with desk() as here, StreamReader(here.bus) as reader, anyio.create_task_group() as tasks:
+    async with desk() as here, aclosing(StreamReader(here.bus)) as reader, anyio.create_task_group() as tasks:
         tasks.start_soon(cut, here)
         with anyio.fail_after(5), pytest.raises(BusUnavailable, match="cut by the test"):
             await reader.read(entry_of(letter_of("a"), 0))
