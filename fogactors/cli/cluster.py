@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -11,7 +10,7 @@ import anyio
 import typer
 from msgspec.structs import replace
 
-from fogactors.cli.common import in_loop, load_settings
+from fogactors.cli.common import in_loop, load_settings, print_stderr
 from fogactors.cluster.config import ClusterConfig, node_name
 from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.data import DataDir
@@ -61,7 +60,7 @@ async def recover(
     view = await _read_view(settings, config, data, abandoned)
     reason = recovery_blocker(view)
     if reason:
-        print(f"fogactors: cannot recover: {reason}", file=sys.stderr)
+        print_stderr(f"cannot recover: {reason}")
         return EXIT_REJECTED
     others = ", ".join(config.peers)
     print(f"{config.node} becomes a cluster of its own with the data that it has; {others} join it as blank nodes.")
@@ -74,10 +73,7 @@ async def recover(
             await anyio.sleep(1.0)
         print("recovered; the other nodes join by themselves")
         return 0
-    print(
-        f"fogactors: not recovered within {DONE_S:g} s; the sentinel of {config.node} goes on with it, see its log",
-        file=sys.stderr,
-    )
+    print_stderr(f"not recovered within {DONE_S:g} s; the sentinel of {config.node} goes on with it, see its log")
     return EXIT_REJECTED
 
 

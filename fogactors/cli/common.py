@@ -185,3 +185,12 @@ def print_stderr(text: str) -> None:
 def print_json(value: Any) -> None:
     """Print a value as JSON, indented."""
     print(printable_json(msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()))
+
+
+def print_result(json: bool, value: Any, *lines: str) -> None:
+    """Print a command's result: `value` with `--json`, otherwise `lines`."""
+    if json:
+        print_json(value)
+    else:
+        for line in lines:
+            print_line(line)

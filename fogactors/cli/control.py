@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import anyio
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
 from fogactors.errors import BusError, ConfigError, StoreError
 from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, create_console
@@ -88,10 +88,7 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
             )
         store, bus = await clients.open_store(), await clients.open_bus()
         await set_paused(store, CommandClient(bus), names, paused=paused)
-    if json:
-        print_json({done: names})
-    else:
-        print_line(f"{done} {', '.join(names)}")
+    print_result(json, {done: names}, f"{done} {', '.join(names)}")
     return 0
 
 
@@ -167,15 +164,9 @@ async def cancel(
         for id_ in dict.fromkeys(ids):
             tasks.start_soon(cancel_one, tracker, id_)
     results = [found[id_] for id_ in dict.fromkeys(ids) if id_ in found]
-    if json:
-        print_json(results)
-    else:
-        for each in results:
-            print_line(_cancelled(each))
-    for error in errors[:-1]:
-        print_stderr(str(error))
+    print_result(json, results, *map(_cancelled, results))
     if errors:
-        raise errors[-1]  # printed like any error, and gives the exit code
+        raise ExceptionGroup("cannot cancel all tasks", errors)
     return 0 if all(each.state == "cancelled" for each in results) else EXIT_NOT_CANCELLED
 
 
@@ -192,10 +183,7 @@ async def where(
     """Show a task's state: finished, running (where, since when), queued or unknown."""
     async with _tracker() as tracker:
         found = await tracker.where(id)
-    if json:
-        print_json(found)
-    else:
-        print_line(_found(found))
+    print_result(json, found, _found(found))
     return 0
 
 

@@ -26,7 +26,7 @@ from fogactors.cli.common import (
     in_loop,
     output_file,
     print_json,
-    print_line,
+    print_result,
     print_stderr,
     remote_settings,
     state,
@@ -370,15 +370,12 @@ async def _act(
                 raise
             background.cancel_scope.cancel()
     left = max(0, total - tally.seen)
-    if json:
-        row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left}
-        print_json({**row, "stopped": tally.stopped})
-    else:
-        parts = [f"{verb} {tally.done}"]
-        parts += [f"skipped {tally.skipped}"] if tally.skipped else []
-        parts += [f"failed {len(tally.failed)}"] if tally.failed else []
-        parts += [f"left {left}: the same command goes on with them"] if left else []
-        print(", ".join(parts))
+    row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left, "stopped": tally.stopped}
+    parts = [f"{verb} {tally.done}"]
+    parts += [f"skipped {tally.skipped}"] if tally.skipped else []
+    parts += [f"failed {len(tally.failed)}"] if tally.failed else []
+    parts += [f"left {left}: the same command goes on with them"] if left else []
+    print_result(json, row, ", ".join(parts))
     return EXIT_FAILED if tally.failed or tally.stopped else 0
 
 
@@ -460,10 +457,11 @@ def _changed(dead_letter: DeadLetter, change: Change) -> DeadLetter:
 async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, replay: bool, json: bool) -> int:
     async with _operator(settings) as operator:
         await operator.save(entry, new, replay=replay)
-    if json:
-        print_json({"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay})
-    else:
-        print_line(f"edited {new.id}, revision {new.revision}{', replayed' if replay else ''}")
+    print_result(
+        json,
+        {"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay},
+        f"edited {new.id}, revision {new.revision}{', replayed' if replay else ''}",
+    )
     return 0
 
 

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from fogactors import errors
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import Json, in_loop, load_settings, print_json, print_line, print_stderr
+from fogactors.cli.common import Json, in_loop, load_settings, print_result, print_stderr
 from fogactors.config.settings import Settings, with_tls
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.journal import NAME, Journal
@@ -63,11 +63,8 @@ async def migrate(
                 moved = await run(structs.replace(step, after=moved.after))
                 counts.update(moved.counts)
             last = moved if step.part == "queues" else last
-    if json:
-        print_json({"moved": counts, "left": last.left, "held": last.held})
-    else:
-        for name, count in (+counts).items():
-            print_line(f"{count:>9,}  {name}")
+    lines = [f"{count:>9,}  {name}" for name, count in counts.items() if count]
+    print_result(json, {"moved": counts, "left": last.left, "held": last.held}, *lines)
     if store is None:
         print_stderr("schedules, results, cancellations, steps and idempotency keys were not copied; use --store")
     for queue in last.full:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from fogactors.cli.common import Json, load_settings, print_json, print_line
+from fogactors.cli.common import Json, load_settings, print_result
 from fogactors.errors import ConfigError
 from fogactors.ops.probe import TIMEOUT_S, ask, lines
 
@@ -23,9 +23,5 @@ def probe(
     if settings.port == 0:
         raise ConfigError("[probe] port is 0, so no process answers probes; set it, e.g. FOGACTORS_PROBE__PORT=9101")
     response = ask(question, settings.host, settings.port, timeout)
-    if json:
-        print_json(response)
-    else:
-        for line in lines(response):
-            print_line(line)
+    print_result(json, response, *lines(response))
     raise typer.Exit(0 if response["ok"] else 1)

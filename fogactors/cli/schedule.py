@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.store.schedules import service_of
@@ -51,7 +51,7 @@ async def run(schedule_id: Id, json: Json = False) -> int:
     """Ask for an extra run, and print the id of its task."""
     async with _connected() as client:
         task_id = await client.run(schedule_id)
-    print_json({"task_id": task_id}) if json else print_line(task_id)
+    print_result(json, {"task_id": task_id}, task_id)
     return 0
 
 
@@ -61,7 +61,7 @@ async def pause(schedule_id: Id, json: Json = False) -> int:
     """Submit no more runs until `resume`, also after a deploy."""
     async with _connected() as client:
         status = await client.pause(schedule_id)
-    print_json(status) if json else print_line(f"{status.id} is paused")
+    print_result(json, status, f"{status.id} is paused")
     return 0
 
 
@@ -71,7 +71,7 @@ async def resume(schedule_id: Id, json: Json = False) -> int:
     """End a pause. Its due times get no runs."""
     async with _connected() as client:
         status = await client.resume(schedule_id)
-    print_json(status) if json else print_line(f"{status.id} runs next at {_time(status.next_run)} UTC")
+    print_result(json, status, f"{status.id} runs next at {_time(status.next_run)} UTC")
     return 0
 
 
@@ -82,7 +82,7 @@ async def remove(schedule_id: Id, json: Json = False) -> int:
     async with _connected() as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)
-    print_json({"removed": schedule_id}) if json else print_line(f"{schedule_id} is removed")
+    print_result(json, {"removed": schedule_id}, f"{schedule_id} is removed")
     return 0
 
 

@@ -14,7 +14,7 @@ from fogactors.cli.common import (
     load_settings,
     output_file,
     print_json,
-    print_line,
+    print_result,
     print_stderr,
     remote_settings,
 )
@@ -71,13 +71,9 @@ async def apply(
 
     It can be repeated. Exits 2 when a difference is left."""
     done = await apply_topology(remote_settings(), create_vhost=create_vhost)
-    if json:
-        print_json({"mended": done.applied, "left": done.left})
-    else:
-        applied = f"{done.applied} differences mended" if done.applied or done.left else "all there already"
-        print(f"{_count(done.topology)}: {applied}")
-        for each in done.left:  # a policy of the operator takes precedence over ours
-            print_line(f"not mended: {each}")
+    applied = f"{done.applied} differences mended" if done.applied or done.left else "all there already"
+    left = [f"not mended: {each}" for each in done.left]  # An operator policy takes precedence over ours.
+    print_result(json, {"mended": done.applied, "left": done.left}, f"{_count(done.topology)}: {applied}", *left)
     return EXIT_DIFFERENT if done.left else 0
 
 
@@ -89,13 +85,8 @@ async def diff(json: Json = False) -> int:
     Exits 2 when there is one."""
     settings = remote_settings()
     found = await diff_topology(settings)
-    if json:
-        print_json(found)
-    else:
-        for each in found:
-            print_line(str(each))
-        if not found:
-            print(f"{_count(topology_of(settings))}: no difference")
+    lines = [str(each) for each in found] or [f"{_count(topology_of(settings))}: no difference"]
+    print_result(json, found, *lines)
     return EXIT_DIFFERENT if found else 0
 
 
