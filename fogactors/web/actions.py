@@ -32,22 +32,34 @@ BATCH: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
-class Action:
-    """Something that can be done to many things of one kind.
+class Subject:
+    """A kind of item that actions apply to.
 
     Attributes:
-        verb, noun, effect: for the preview.
-        page: the list of such things.
-        run: does it to some ids, and counts them in the job.
-        matching: returns the ids of all that match the page's filter.
+        noun: Its name in the preview.
+        page: The path of the page that lists the items.
+        matching: Returns the ids of all items that match the page's filter.
+    """
+
+    noun: str
+    page: str
+    matching: Callable[[Monitor, Query], Awaitable[list[str]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """An operation on many items.
+
+    Attributes:
+        verb, effect: Its name and description in the preview.
+        subject: The kind of the items.
+        run: Applies it to some ids, and counts them in the job.
     """
 
     verb: str
-    noun: str
+    subject: Subject
     effect: str
-    page: str
     run: Callable[[Monitor, BulkJob, Sequence[str]], Awaitable[None]]
-    matching: Callable[[Monitor, Query], Awaitable[list[str]]]
 
 
 @dataclass(slots=True)
@@ -173,70 +185,47 @@ _OPEN: Final = [state for state in STATES if state not in FINAL_STATES]
 _replay: Final = partial(_on_dead_letters, Operator.replay)
 _REPLAYED: Final = "Each goes back to its queue, with all its attempts."
 
+_OPEN_TASKS: Final = Subject("task", "/tasks", partial(_tasks, _OPEN))
+_FAILED_TASKS: Final = Subject("failed task", "/tasks", partial(_tasks, FAILURES))
+_DEAD_LETTERS: Final = Subject("dead letter", "/letters", _dead_letters)
+_QUEUES: Final = Subject("queue", "/queues", _queues)
+_EXECUTORS: Final = Subject("executor", "/workers", _executors)
+_SCHEDULES: Final = Subject("schedule", "/schedules", _schedules)
+
 ACTIONS: Final = {
-    "cancel": Action(
-        "Cancel",
-        "task",
-        "Queued tasks do not run, and running ones are stopped.",
-        "/tasks",
-        _cancel,
-        partial(_tasks, _OPEN),
-    ),
-    "replay-tasks": Action("Replay", "failed task", _REPLAYED, "/tasks", _replay, partial(_tasks, FAILURES)),
-    "replay": Action("Replay", "dead letter", _REPLAYED, "/letters", _replay, _dead_letters),
+    "cancel": Action("Cancel", _OPEN_TASKS, "Queued tasks do not run, and running ones are stopped.", _cancel),
+    "replay-tasks": Action("Replay", _FAILED_TASKS, _REPLAYED, _replay),
+    "replay": Action("Replay", _DEAD_LETTERS, _REPLAYED, _replay),
     "purge": Action(
         "Purge",
-        "dead letter",
+        _DEAD_LETTERS,
         "A purged letter can never be replayed. Its task stays in the history as failed.",
-        "/letters",
         partial(_on_dead_letters, Operator.purge),
-        _dead_letters,
     ),
     "pause-queues": Action(
         "Pause",
-        "queue",
+        _QUEUES,
         "Running tasks finish. All others wait until the queue is resumed.",
-        "/queues",
         partial(_pause_queues, paused=True),
-        _queues,
     ),
     "resume-queues": Action(
-        "Resume", "queue", "Executors take their tasks again.", "/queues", partial(_pause_queues, paused=False), _queues
+        "Resume", _QUEUES, "Executors take their tasks again.", partial(_pause_queues, paused=False)
     ),
     "pause": Action(
         "Pause",
-        "executor",
+        _EXECUTORS,
         "Running tasks finish, and no others start until a resume or a restart.",
-        "/workers",
         partial(_command, "pause"),
-        _executors,
     ),
-    "resume": Action(
-        "Resume", "executor", "They take tasks again.", "/workers", partial(_command, "resume"), _executors
-    ),
+    "resume": Action("Resume", _EXECUTORS, "They take tasks again.", partial(_command, "resume")),
     "run-schedules": Action(
-        "Run",
-        "schedule",
-        "Each gets one extra run now.",
-        "/schedules",
-        partial(_on_schedules, ScheduleClient.run),
-        _schedules,
+        "Run", _SCHEDULES, "Each gets one extra run now.", partial(_on_schedules, ScheduleClient.run)
     ),
     "pause-schedules": Action(
-        "Pause",
-        "schedule",
-        "Due times get no runs until a resume.",
-        "/schedules",
-        partial(_on_schedules, ScheduleClient.pause),
-        _schedules,
+        "Pause", _SCHEDULES, "Due times get no runs until a resume.", partial(_on_schedules, ScheduleClient.pause)
     ),
     "resume-schedules": Action(
-        "Resume",
-        "schedule",
-        "Each goes on with its next due time.",
-        "/schedules",
-        partial(_on_schedules, ScheduleClient.resume),
-        _schedules,
+        "Resume", _SCHEDULES, "Each goes on with its next due time.", partial(_on_schedules, ScheduleClient.resume)
     ),
 }
 

@@ -227,7 +227,7 @@ class ConsoleApp:
         if action is None:
             raise HTTPException(400, "there is no such action")
         if form.get("scope") == "all":
-            ids = await action.matching(self._monitor, QueryParams(form.get("filter", "")))
+            ids = await action.subject.matching(self._monitor, QueryParams(form.get("filter", "")))
         else:
             ids = list(dict.fromkeys(unquote(each) for each in form.getlist("id") if each))
         id_, job = secrets.token_urlsafe(16), await actions.preview(self._monitor, action, user, ids)
@@ -243,7 +243,7 @@ class ConsoleApp:
             job.state = "stopped" if job.state == "running" else job.state
         elif job.state == "preview":  # a second click does nothing
             job.user, job.state = self._name(request), "running"
-            self._log(job.user, f"{job.action.verb.lower()} {job.action.noun}", job.ids)
+            self._log(job.user, f"{job.action.verb.lower()} {job.action.subject.noun}", job.ids)
             self._background.start_soon(job.run, self._monitor)
         return RedirectResponse(self._url("/job", id=form["id"]), 303)
 
