@@ -21,7 +21,7 @@ from fogactors.cli.common import (
 from fogactors.config.cluster import boot_definitions
 from fogactors.config.topology import topology_of
 from fogactors.observe.terminal import PlainTable, create_console
-from fogactors.ops.topology import apply_topology, diff_topology
+from fogactors.ops.topology import apply_topology, open_management
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
 
@@ -84,8 +84,10 @@ async def diff(json: Json = False) -> int:
 
     Exits 2 when there is one."""
     settings = remote_settings()
-    found = await diff_topology(settings)
-    lines = [str(each) for each in found] or [f"{_count(topology_of(settings))}: no difference"]
+    wanted = topology_of(settings)
+    async with open_management(settings) as management:
+        found = await management.diff(wanted)
+    lines = [str(each) for each in found] or [f"{_count(wanted)}: no difference"]
     print_result(json, found, *lines)
     return EXIT_DIFFERENT if found else 0
 

@@ -31,13 +31,8 @@ class Applied:
     left: list[Difference]
 
 
-def management_url(settings: Settings) -> str:
-    """Return `[bus] management_url`, or the usual port of the first broker in `url`, with the same login."""
-    return _management_urls(settings)[0]
-
-
-def _management_urls(settings: Settings) -> list[str]:
-    """Return `[bus] management_url`, or the usual port of each broker in `url`."""
+def management_urls(settings: Settings) -> list[str]:
+    """Return `[bus] management_url`, or the usual port of each broker in `url`, with the same login."""
     if settings.bus.management_url:
         return [settings.bus.management_url]
     if settings.store.url.startswith("amqp"):
@@ -61,7 +56,7 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
         BusUnavailable: None answers.
         AccessRefused: It refuses the login.
     """
-    urls, vhost = _management_urls(settings), parse_hosts(settings.bus.url).vhost
+    urls, vhost = management_urls(settings), parse_hosts(settings.bus.url).vhost
     for url in urls:
         async with Management.open(url, vhost) as management:
             try:
@@ -97,7 +92,7 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
         return Applied(wanted, 0, [])
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
-    async with Management.open(management_url(settings), parse_hosts(settings.bus.url).vhost) as management:
+    async with open_management(settings) as management:
         if create_vhost:
             await management.create_vhost()
         before = await management.diff(wanted)
@@ -109,9 +104,3 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
             await admin.declare(wanted)
         left = await management.diff(wanted)
     return Applied(wanted, len(before) - len(left), left)
-
-
-async def diff_topology(settings: Settings) -> list[Difference]:
-    """Return the differences between the settings and the broker. Raises `BusUnavailable`, `AccessRefused`."""
-    async with Management.open(management_url(settings), parse_hosts(settings.bus.url).vhost) as management:
-        return await management.diff(topology_of(settings))

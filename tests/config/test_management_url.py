@@ -8,7 +8,7 @@ import pytest
 
 from fogactors.config.settings import load
 from fogactors.ops import topology
-from fogactors.ops.topology import management_url
+from fogactors.ops.topology import management_urls
 from tests.support.errors import Mentions
 
 
@@ -21,13 +21,13 @@ from tests.support.errors import Mentions
 )
 def test_by_default_it_is_beside_the_first_broker(url: str, expected: str):
     settings = load(None, {"FOGACTORS_BUS__URL": url, "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
-    assert management_url(settings) == expected
+    assert management_urls(settings)[0] == expected
 
 
 def test_the_setting_wins():
     given = {"BUS__URL": "amqp://a", "BUS__MANAGEMENT_URL": "http://b:1", "STORE__URL": "redis://r"}
     settings = load(None, {f"FOGACTORS_{key}": value for key, value in given.items()}, default_ok=True)
-    assert management_url(settings) == "http://b:1"
+    assert management_urls(settings)[0] == "http://b:1"
 
 
 @pytest.mark.asyncio
@@ -40,7 +40,7 @@ async def test_the_api_of_another_broker_answers_when_the_first_is_down(monkeypa
 
     async with await asyncio.start_server(answer, "127.0.0.1") as server:
         live = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        monkeypatch.setattr(topology, "_management_urls", lambda _: ["http://127.0.0.1:1", live])
+        monkeypatch.setattr(topology, "management_urls", lambda _: ["http://127.0.0.1:1", live])
         settings = load(
             None, {"FOGACTORS_BUS__URL": "amqp://a,b", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True
         )
