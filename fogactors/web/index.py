@@ -20,10 +20,10 @@ from msgspec import Meta, Struct
 from fogactors.calls import brief
 from fogactors.errors import ConfigError
 from fogactors.messages import TaskState, Text
+from fogactors.ops.formats import moment
 from fogactors.store.flows import FLOW
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record, State, records_of
-from fogactors.web.formats import moment
 from fogactors.web.redaction import Redactor
 
 T = TypeVar("T")

@@ -19,6 +19,7 @@ from fogactors.config.settings import Settings
 from fogactors.errors import FogError, StoreError, WireError, leaves
 from fogactors.messages import ClusterChange, Command, Reason, Text
 from fogactors.ops.dlq import Selection, find
+from fogactors.ops.formats import moment
 from fogactors.ops.queues import QueueState
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
@@ -28,7 +29,6 @@ from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.commands import CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
-from fogactors.web.formats import moment
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.web.redaction import Redactor
 from fogactors.wire.codec import decode

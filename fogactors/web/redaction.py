@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Raw
 
 from fogactors.calls import BAD_VALUE
-from fogactors.web.formats import MAX_DEPTH
+from fogactors.ops.formats import MAX_DEPTH
 
 HIDDEN: Final = b'"(hidden)"'
 _STRING: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)(\s*:)?')

@@ -31,9 +31,10 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
+from fogactors.ops import formats
 from fogactors.ops.problems import problems_of
 from fogactors.text import printable
-from fogactors.web import actions, formats, pages
+from fogactors.web import actions, pages
 from fogactors.web.access import Access, relative_url
 from fogactors.web.index import FINAL_STATES, ROWS
 from fogactors.web.monitor import Monitor

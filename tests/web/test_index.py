@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from fogactors.messages import ErrorInfo
+from fogactors.ops.formats import indented
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record
-from fogactors.web.formats import indented
 from fogactors.web.index import Index, TaskFilter
 from fogactors.web.redaction import Redactor
 from tests.support.errors import raises
