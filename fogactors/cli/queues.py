@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.ops.formats import number, span
 from fogactors.ops.queues import QueueState, read_queues, unfolded
 from fogactors.runtime.connect import connect
 
@@ -58,12 +59,12 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
         table.add_row(
             each.name,
             f"{each.ready:,}",
-            "" if each.held is None else f"{each.held:,}",
+            number(each.held),
             f"{each.delayed:,}" if each.delayed else "",
             str(each.consumers),
-            _rate(each.in_per_s),
-            _rate(each.out_per_s),
-            "" if each.oldest_s is None else duration(each.oldest_s),
+            number(each.in_per_s),
+            number(each.out_per_s),
+            span(each.oldest_s),
             _done_in(each),
         )
     if delayed:
@@ -80,12 +81,6 @@ def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
     return [f"consumers of {', '.join(names)}: {', '.join(who)}" for who, names in by_consumers.items()]
 
 
-def _rate(per_s: float | None) -> str:
-    if per_s is None:
-        return ""
-    return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.1f}"
-
-
 def _done_in(queue: QueueState) -> str:
     seconds = queue.backlog_s
     if queue.is_paused:
@@ -94,12 +89,4 @@ def _done_in(queue: QueueState) -> str:
         return ""
     if seconds is None:
         return "?" if queue.consumers else "never"  # long tasks settle nothing for minutes
-    return duration(seconds)
-
-
-def duration(seconds: float) -> str:
-    """Return a duration in its largest unit, such as `40 s`, `12 min` or `3 h`."""
-    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(1, seconds):.0f} s"
+    return span(seconds)

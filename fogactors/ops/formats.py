@@ -1,4 +1,4 @@
-"""Times, numbers and JSON as the pages show them, and times as people type them."""
+"""Times, numbers and JSON as the console and the CLI show them, and times as people type them."""
 
 from __future__ import annotations
 
