@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, TypeVar, cast, get_args
+from typing import Annotated, Any, Final, Literal, cast, get_args
 
 import anyio
 import msgspec
@@ -29,25 +29,22 @@ from fogactors.cli.common import (
     print_result,
     print_stderr,
     remote_settings,
-    state,
     task_arguments,
 )
 from fogactors.cli.common import run as run_main
 from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, as_json, print_dead_letter
 from fogactors.config.settings import Settings
+from fogactors.core.scopes import background
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError
 from fogactors.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
-from fogactors.runtime import boot
-from fogactors.runtime.boot import Stopping
+from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.task import default_registry
 from fogactors.text import printable, printable_json
 from fogactors.wire.codec import encode
-
-T = TypeVar("T")
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
@@ -189,7 +186,8 @@ def edit(
     else:
         raise ConfigError("dlq edit: give the arguments as KEY=VALUE or with --args; an editor needs a terminal")
     default_registry.import_modules(settings.tasks.modules)
-    entry, dead_letter = _fetch(lambda: _read(settings, id))
+    entry, dead_letter = run_loop(lambda: _read(settings, id))
+    # Prompts run outside the event loop, which they would block. In a thread they would ignore Ctrl-C.
     new = _changed(dead_letter, change)
     run_main(lambda: _store(settings, entry, new, replay, json))
 
@@ -219,7 +217,7 @@ def purge(
     if not yes:
         if not sys.stdin.isatty():
             raise ConfigError("dlq purge: cannot ask for confirmation without a terminal; use --yes")
-        total = _fetch(lambda: _count(settings, chosen))
+        total = run_loop(lambda: _count(settings, chosen))
         text = f"Purge {total} dead letters? Their bodies stay in the stream until its retention is over."
         typer.confirm(text, abort=True)
     run_main(lambda: _act(settings, chosen, "purged", lambda operator: operator.purge(chosen), json))
@@ -355,20 +353,18 @@ async def _act(
     settings: Settings, chosen: Selection, verb: str, act: Callable[[Operator], Awaitable[Tally]], json: bool
 ) -> int:
     stopping = Stopping(settings.shutdown.timeout_s)
-    tally, total = Tally(), await _count(settings, chosen)
+    total = await _count(settings, chosen)
     with _progress(total) as (report, on_progress):
         async with (
             _operator(settings, stop=stopping.event, report=report, on_progress=on_progress) as operator,
-            anyio.create_task_group() as background,
+            background(stopping.watch_signals),
         ):
-            background.start_soon(stopping.watch_signals)
             await _warn_of_lag(operator)
             try:
                 tally = await act(operator)
             except BaseException:
                 print_stderr(f"{operator.tally.done} of {total} were {verb}; the same command goes on with the rest")
                 raise
-            background.cancel_scope.cancel()
     left = max(0, total - tally.seen)
     row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left, "stopped": tally.stopped}
     parts = [f"{verb} {tally.done}"]
@@ -410,24 +406,6 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
 
 Change = Callable[[TaskMessage], bytes]
 """Makes the new arguments, a JSON object, of a task."""
-
-
-def _fetch(main: Callable[[], Awaitable[T]]) -> T:
-    """Run a coroutine and return its result; an error ends the command.
-
-    For commands that then ask the user: a question in the event loop would block it, and one in a thread would ignore
-    Ctrl-C.
-    """
-    found: list[T] = []
-
-    async def keep() -> int:
-        found.append(await main())
-        return 0
-
-    code = boot.run(keep, debug=state.debug)
-    if code:
-        raise typer.Exit(code)
-    return found[0]
 
 
 async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLetter]:

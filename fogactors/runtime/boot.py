@@ -24,7 +24,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import anyio
 
@@ -32,6 +32,8 @@ from fogactors.core import ChildStuck, Events
 from fogactors.core.signals import REPEAT_S, SIGNALS
 from fogactors.errors import FogError, exit_code, leaves
 from fogactors.text import printable
+
+T = TypeVar("T")
 
 EXIT_STUCK: Final = 5
 EXIT_PIPE: Final = 141
@@ -84,25 +86,30 @@ class Stopping:
 
 
 def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
-    """Run `main`, on uvloop if it is installed, and return the exit code."""
-    _hide_memory()
-    # Messages are many small objects that live for milliseconds. With Python's default of 700 looking for cycles among
-    # them takes a tenth of the time. `tasks.garbage` limits the memory that cycles can hold in the meantime.
-    gc.set_threshold(GC_AFTER)
-    use_uvloop = find_spec("uvloop") is not None
-
-    async def quiet_main() -> int:
-        asyncio.get_running_loop().set_exception_handler(_on_stray_error)
-        return await main()
-
+    """Run `main` and return the exit code. An error is printed instead of raised."""
     try:
-        return anyio.run(quiet_main, backend_options={"use_uvloop": use_uvloop})
+        return run_loop(main)
     except KeyboardInterrupt:
         return 130
     except BaseException as error:
         if isinstance(error, (SystemExit, GeneratorExit)):
             raise
         return report(error, debug=debug)
+
+
+def run_loop(main: Callable[[], Awaitable[T]]) -> T:
+    """Run `main`, on uvloop if it is installed, and return its result."""
+    _hide_memory()
+    # Messages are many small objects that live for milliseconds. With Python's default of 700 looking for cycles among
+    # them takes a tenth of the time. `tasks.garbage` limits the memory that cycles can hold in the meantime.
+    gc.set_threshold(GC_AFTER)
+    use_uvloop = find_spec("uvloop") is not None
+
+    async def quiet_main() -> T:
+        asyncio.get_running_loop().set_exception_handler(_on_stray_error)
+        return await main()
+
+    return anyio.run(quiet_main, backend_options={"use_uvloop": use_uvloop})
 
 
 def notify_ready() -> None:
