@@ -32,7 +32,7 @@ from fogactors.cli.common import (
     task_arguments,
 )
 from fogactors.cli.common import run as run_main
-from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, as_json, print_dead_letter
+from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_array, print_table
 from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError
@@ -321,12 +321,8 @@ async def _warn_of_lag(operator: Operator) -> None:
 
 
 async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
-    printer, found = JsonArray() if json else DeadLetterPrinter(store.clock.now()), 0
-    async for entries in find(store, chosen):
-        printer.add(entries)
-        found += len(entries)
-    printer.end()
-    return found
+    batches = find(store, chosen)
+    return await (print_json_array(batches) if json else print_table(batches, store.clock.now()))
 
 
 async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes], None]) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Iterable
+from collections.abc import AsyncIterable, Iterable
 from datetime import datetime
 from typing import Any, Final
 
@@ -27,65 +27,46 @@ MIN_ERROR: Final = 16
 HEADERS: Final = ("id", "state", "reason", "task", "queue", "attempts", "age", "error")
 
 
-class DeadLetterPrinter:
-    """A table that is printed batch by batch. The first batch sets the widths, so that a long list need not be held in
-    memory. A terminal gets lines cut to its width, a pipe whole ones."""
+async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: datetime) -> int:
+    """Print entries as a table and return their number. Errors are truncated only on a terminal.
 
-    def __init__(self, now: datetime) -> None:
-        self._now = now
-        self._widths: list[int] | None = None
-        self._columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
-
-    def add(self, entries: Iterable[DeadLetterEntry]) -> None:
-        rows = [self._row(dead_letter) for dead_letter in entries]
-        if self._widths is None:
-            self._widths = [max(map(len, column)) for column in zip(HEADERS, *rows, strict=True)]
-            self._widths[-1] = 0
+    The first batch sets the column widths, so that a long list need not be held in memory.
+    """
+    columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    count, widths = 0, list[int]()
+    async for entries in batches:
+        rows = [_row(entry, now) for entry in entries]
+        if not count:
             rows.insert(0, HEADERS)
-        sys.stdout.write("".join(f"{self._line(row, self._widths)}\n" for row in rows))
-
-    def end(self) -> None:
-        sys.stdout.flush()
-
-    def _row(self, dead_letter: DeadLetterEntry) -> tuple[str, ...]:
-        name, queue = dead_letter.name or "-", dead_letter.queue or "-"
-        since = age(dead_letter.last, self._now)
-        texts = (
-            dead_letter.id,
-            dead_letter.state,
-            dead_letter.reason,
-            name,
-            queue,
-            str(dead_letter.attempts),
-            since,
-            dead_letter.error,
-        )
-        return tuple(printable(text) for text in texts)
-
-    def _line(self, row: tuple[str, ...], widths: list[int]) -> str:
-        line = "  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True))
-        if self._columns is not None and len(line) > self._columns:
-            available = max(self._columns, len(line) - len(row[-1]) + MIN_ERROR)
-            line = line if len(line) <= available else f"{line[: available - 1]}…"
-        return line.rstrip()
+            widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        print("\n".join(_line(row, widths, columns) for row in rows), flush=True)
+        count += len(entries)
+    return count
 
 
-class JsonArray:
-    """A JSON array that is printed batch by batch, with a letter on each line."""
+def _row(entry: DeadLetterEntry, now: datetime) -> tuple[str, ...]:
+    name, queue = entry.name or "-", entry.queue or "-"
+    texts = (entry.id, entry.state, entry.reason, name, queue, str(entry.attempts), age(entry.last, now), entry.error)
+    return tuple(printable(text) for text in texts)
 
-    def __init__(self) -> None:
-        self._encoder = msgspec.json.Encoder()
-        self._before = "[\n"
 
-    def add(self, entries: Iterable[DeadLetterEntry]) -> None:
+def _line(row: tuple[str, ...], widths: list[int], columns: int) -> str:
+    *cells, error = row
+    start = "".join(text.ljust(width) + "  " for text, width in zip(cells, widths, strict=False))
+    available = max(columns - len(start), MIN_ERROR)
+    return (start + error).rstrip() if len(error) <= available else f"{start}{error[: available - 1]}…"
+
+
+async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int:
+    """Print entries as a JSON array, one per line, and return their number."""
+    count = 0
+    async for entries in batches:
         # `asdict`, because the struct's own encoding leaves out defaults, such as the state.
-        lines = b",\n".join([self._encoder.encode(asdict(dead_letter)) for dead_letter in entries])
-        sys.stdout.write(f"{self._before}{printable_json(lines.decode())}")
-        self._before = ",\n"
-
-    def end(self) -> None:
-        sys.stdout.write("[]\n" if self._before == "[\n" else "\n]\n")
-        sys.stdout.flush()
+        lines = b",\n".join([msgspec.json.encode(asdict(entry)) for entry in entries])
+        print("," if count else "[", printable_json(lines.decode()), sep="\n", end="")
+        count += len(entries)
+    print("\n]" if count else "[]", flush=True)
+    return count
 
 
 def age(at: datetime, now: datetime) -> str:

@@ -4,6 +4,7 @@ import json
 import re
 from datetime import timedelta
 
+import anyio
 import pytest
 import typer
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from fogactors.cli import dlq as commands
 from fogactors.cli import dlq_output as letters
 from fogactors.cli.common import task_arguments
 from fogactors.cli.dlq import select
-from fogactors.cli.dlq_output import DeadLetterPrinter, JsonArray, print_dead_letter
+from fogactors.cli.dlq_output import print_dead_letter, print_json_array, print_table
 from fogactors.errors import ConfigError
 from fogactors.messages import ErrorInfo
 from fogactors.ops.dlq import HistoryEntry, task_of
@@ -24,6 +25,11 @@ from tests.support.errors import Mentions, raises
 
 def entry(id_="a-1", **fields):
     return entry_of(letter_of(id_, **fields), 7)
+
+
+async def batches(*lists):
+    for entries in lists:
+        yield entries
 
 
 def shown(capsys, letter, history=None, **changes):
@@ -65,9 +71,11 @@ def test_several_reasons_are_any_of_them():
 
 
 def test_a_table_in_a_pipe_is_not_cut_and_has_one_line_for_each(capsys):
-    table = DeadLetterPrinter(NOW)
-    table.add([entry(), entry("b", error=ErrorInfo(type="OSError", message="x" * 200), name=None, origin=None)])
-    table.end()
+    anyio.run(
+        print_table,
+        batches([entry(), entry("b", error=ErrorInfo(type="OSError", message="x" * 200), name=None, origin=None)]),
+        NOW,
+    )
     lines = capsys.readouterr().out.splitlines()
     assert [line.split() for line in lines] == [
         ["id", "state", "reason", "task", "queue", "attempts", "age", "error"],
@@ -79,18 +87,14 @@ def test_a_table_in_a_pipe_is_not_cut_and_has_one_line_for_each(capsys):
 def test_on_a_terminal_the_error_is_cut_to_the_line(capsys, monkeypatch):
     monkeypatch.setattr(letters.sys.stdout, "isatty", lambda: True, raising=False)
     monkeypatch.setenv("COLUMNS", "90")
-    table = DeadLetterPrinter(NOW)
-    table.add([entry(error=ErrorInfo(type="OSError", message="x" * 200))])
+    anyio.run(print_table, batches([entry(error=ErrorInfo(type="OSError", message="x" * 200))]), NOW)
     _, line = capsys.readouterr().out.splitlines()
     assert len(line) == 90
     assert line.endswith("x…")
 
 
 def test_json_is_one_array_with_a_letter_on_each_line(capsys):
-    array = JsonArray()
-    array.add([entry("a"), entry("b")])
-    array.add([entry("c")])
-    array.end()
+    assert anyio.run(print_json_array, batches([entry("a"), entry("b")], [entry("c")])) == 3
     out = capsys.readouterr().out
     assert [(row["id"], row["state"], row["generation"]) for row in json.loads(out)] == [
         ("a", "parked", 0),
@@ -101,7 +105,7 @@ def test_json_is_one_array_with_a_letter_on_each_line(capsys):
 
 
 def test_json_of_nothing_is_an_empty_array(capsys):
-    JsonArray().end()
+    anyio.run(print_json_array, batches())
     assert json.loads(capsys.readouterr().out) == []
 
 
