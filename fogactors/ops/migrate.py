@@ -7,6 +7,7 @@ confirmed it, so a crash in between leaves it in both brokers.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from math import isfinite
@@ -229,19 +230,9 @@ async def _wait_for_messages(broker: MemoryBroker, queue: str, waiting: list[Del
 
 async def _run_all(function: Callable[[T], Awaitable[object]], items: Iterable[T]) -> None:
     """Call a function for all items concurrently, and raise the first error after all calls have finished."""
-    errors: list[Exception] = []
-
-    async def call(item: T) -> None:
-        try:
-            await function(item)
-        except Exception as error:
-            errors.append(error)
-
-    async with anyio.create_task_group() as calls:
-        for item in items:
-            calls.start_soon(call, item)
-    if errors:
-        raise errors[0]
+    for result in await asyncio.gather(*map(function, items), return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
 
 
 def _message(delivery: Delivery) -> Message:
