@@ -61,6 +61,10 @@ class Keyspace:
         """Load the data of the previous process from a journal, and save all further changes there."""
         self.database.keep(journal)
 
+    def update_time(self) -> None:
+        """Read the clock. Requests do this themselves; call it before changing `database` directly."""
+        self.database.now = self._clock() + self._epoch
+
     # -- Requests
 
     def submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], *, durable: bool) -> None:
@@ -76,7 +80,7 @@ class Keyspace:
         """
         database, response = self.database, None
         with self._lock:
-            database.now = self._clock() + self._epoch
+            self.update_time()
             database.sweep()
             writes = database.writes
             try:
@@ -117,7 +121,7 @@ class Keyspace:
         """
         name, *args = to_bytes(command)
         with self._lock:
-            self.database.now = self._clock() + self._epoch
+            self.update_time()
             self._has_written, self._wall_clock = False, True
             try:
                 reply = self._run_script(*args) if name == b"EVALSHA" else self._dispatch(name, args)

@@ -75,6 +75,7 @@ async def upgrade(journal: Journal, keyspace: Keyspace) -> None:
     history = journal.read_all_chunks()
 
     # The journal commits once per event loop iteration, so there must be no `await` between these changes.
+    keyspace.update_time()
     _copy_keys(converted, keyspace)
     _move_history(journal, keyspace, history)
     for kind, key, _, _ in old:
