@@ -77,12 +77,12 @@ class Bombs:
                         await run()
                     except Exception as error:
                         raised.append(error)
+                    finally:
+                        self._fuses.pop(actor.ctx.path, None)  # A stopped actor cannot receive the next failure.
                     tasks.cancel_scope.cancel()
 
                 tasks.start_soon(explode)
                 tasks.start_soon(work)
-            if self._fuses.get(actor.ctx.path) is fuse:
-                del self._fuses[actor.ctx.path]  # it ended by itself
             if raised:
                 raise raised[0]
 
@@ -121,10 +121,10 @@ async def _raise_everywhere(brokers: Brokers, times: int) -> None:
                 for _ in range(times):
                     recorder.clear()
                     await bombs.throw(path)
-                    await recorder.wait_for(
+                    exited = await recorder.wait_for(
                         ActorExited, path=path, where=lambda event: isinstance(event.exit.error, Bomb), timeout=30
                     )
-                    await recorder.wait_for(ActorStarted, path=path, timeout=30)
+                    await recorder.wait_for(ActorStarted, path=path, incarnation=exited.incarnation + 1, timeout=30)
 
             assert state.server.running
             assert state.server.pid == pid
