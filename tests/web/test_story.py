@@ -151,7 +151,8 @@ async def ask_for_the_cause(page, fog):
     assert doctor.out == Mentions("work.shop.heavy", 120)
     assert "> fogactors worker MODULE:shop --tier heavy" in doctor.out
     status = json.loads((await fog.run("status", "--json")).out)
-    await expect(page.locator(".problem")).to_have_text(["".join(each.values()) for each in status["problems"]])
+    texts = ["".join(text for key, text in problem.items() if key != "code") for problem in status["problems"]]
+    await expect(page.locator(".problem")).to_have_text(texts)
 
 
 async def find_the_failed_task(page):
