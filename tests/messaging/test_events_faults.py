@@ -319,21 +319,19 @@ async def test_a_publish_without_a_broker_is_an_error_in_time_and_may_be_repeate
 async def test_an_event_that_crashes_its_process_is_given_up_and_its_neighbours_are_not(open_backend: OpenBackend):
     """The loss of the connection stands for the loss of the process: the broker cannot tell them apart."""
     async with open_backend() as backend, bus_at(backend) as (bus, recorder):
-        s, got = word(), Got()
+        s, got, published = word(), Got(), anyio.Event()
 
         async def handle(event: Event[Any]) -> None:
             if event.data == "poison":
+                await published.wait()  # Repeating an interrupted publish could create a second poison event.
                 backend.cut()
                 await anyio.sleep_forever()
             got.add(event.data)
 
         subscription = await bus.subscribe(f"{s}.#", handle, group="a", timeout=30)
         for data in (1, "poison", 2, 3):
-            await bus.session.bus.wait_open()
-            try:
-                await bus.publish(f"{s}.one", data, event_id=f"{s}-{data}")
-            except BusUnavailable:
-                await bus.publish(f"{s}.one", data, event_id=f"{s}-{data}")
+            await bus.publish(f"{s}.one", data, event_id=f"{s}-{data}")
+        published.set()
         dead = await recorder.wait_for(EventDeadLettered, timeout=60)
         assert (dead.event_id, dead.reason) == (f"{s}-poison", "worker_lost")
         assert "10 times" in dead.error
