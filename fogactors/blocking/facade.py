@@ -170,10 +170,10 @@ class Facade(Generic[A]):
             if held is None or held.loop.pid != os.getpid():
                 self._held = None
                 return
-            ended = held.close()
+            closed = held.close()
         self.stop("it was disconnected")
         try:
-            ended.result()
+            closed.result()
         except BusUnavailable:
             if held.loop.is_alive:
                 raise  # otherwise the connection has ended with its thread
@@ -209,12 +209,12 @@ class Facade(Generic[A]):
         if waits:
             self._stop_reason = None
 
-    def _serve(self, what: str, start: Callable[[A], Awaitable[Any]], stop: Callable[[A], Awaitable[Any]]) -> None:
-        """Call `start`, block until a signal, `stop()` or a disconnect, then call `stop`. `what` names the caller."""
+    def _serve(self, method: str, start: Callable[[A], Awaitable[Any]], stop: Callable[[A], Awaitable[Any]]) -> None:
+        """Call `start`, block until a signal, `stop()` or a disconnect, then call `stop`. `method` names the caller."""
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(
-                f"{self!r}: {what} in a handler would never return; call it in the main thread", code="deadlock"
+                f"{self!r}: {method} in a handler would never return; call it in the main thread", code="deadlock"
             )
         wait = SimpleQueue[str]()
         with stopped_by_signals(wait.put):
@@ -225,7 +225,7 @@ class Facade(Generic[A]):
                 held.on_closed(lambda: wait.put("its connection was closed"))
                 held.loop.call(start, held.inner)
                 try:
-                    _log.info("%s of %r stops: %s", what, self, _wait_for_stop(wait))
+                    _log.info("%s of %r stops: %s", method, self, _wait_for_stop(wait))
                 finally:
                     if held.error is None:
                         held.loop.call(stop, held.inner)
@@ -303,15 +303,15 @@ def _at_exit() -> None:
     """Disconnect at the end of the program, so that running handlers finish."""
     deadline = time.monotonic() + EXIT_S
     loops: set[LoopThread] = set()
-    ending: list[tuple[Facade[Any], LoopCall[None]]] = []
+    closing: list[tuple[Facade[Any], LoopCall[None]]] = []
     for facade in tuple(_facades):
         held = facade._held  # pyright: ignore[reportPrivateUsage]
         if held is not None and held.loop.is_alive:
             loops.add(held.loop)
-            ending.append((facade, held.close()))
-    for facade, ended in ending:
+            closing.append((facade, held.close()))
+    for facade, closed in closing:
         try:
-            ended.result(max(0.0, deadline - time.monotonic()))
+            closed.result(max(0.0, deadline - time.monotonic()))
         except Exception as error:
             _log.warning("%r did not disconnect at the end of the program: %s", facade, error or "no time was left")
     for loop in loops:

@@ -78,7 +78,7 @@ def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
     for each in queues:
         if each.consumed_by:
             by_consumers.setdefault(each.consumed_by, []).append(each.name)
-    return [f"consumers of {', '.join(names)}: {', '.join(who)}" for who, names in by_consumers.items()]
+    return [f"consumers of {', '.join(names)}: {', '.join(consumers)}" for consumers, names in by_consumers.items()]
 
 
 def _done_in(queue: QueueState) -> str:

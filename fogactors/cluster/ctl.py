@@ -35,11 +35,13 @@ _QUEUE: Final = re.compile(r"(?:queue|stream) '([^']+)' in vhost")
 class CtlFailed(FogError):
     """One of RabbitMQ's tools failed.
 
-    `kind` is `refused` (the cookie is wrong), `away` (no such node, or its broker is not up), `timeout` or `failed`.
+    `kind` is `refused` (wrong cookie), `unavailable` (no such node, or its broker is stopped), `timeout` or `failed`.
     `output` is all that the tool printed.
     """
 
-    def __init__(self, message: str, kind: Literal["refused", "away", "timeout", "failed"], output: str = "") -> None:
+    def __init__(
+        self, message: str, kind: Literal["refused", "unavailable", "timeout", "failed"], output: str = ""
+    ) -> None:
         super().__init__(message)
         self.kind = kind
         self.output = output
@@ -215,11 +217,11 @@ class Ctl:
                 await process.aclose()
 
 
-def _kind(output: str) -> Literal["refused", "away", "failed"]:
+def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:
     if "Erlang distribution failed" in output or "Authentication failed" in output:
         return "refused"
     if "unable to perform an operation on node" in output or "requires the 'rabbit' app" in output:
-        return "away"
+        return "unavailable"
     return "failed"
 
 

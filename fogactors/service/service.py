@@ -452,10 +452,10 @@ class Service:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; give them to its first step with .call(...)")
         self._check(flow.first)
 
-        async def make(link: Link) -> Submission[R]:
+        async def build(link: Link) -> Submission[R]:
             return link.submitter.submission(flow)
 
-        return await self._send(make)
+        return await self._send(build)
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
         """Ask the store about a flow, for its `FlowHandle`."""

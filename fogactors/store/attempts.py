@@ -15,7 +15,7 @@ from fogactors.store.results import attempt_key, result_key
 from fogactors.store.transport import LuaScript, Operations, ttl_ms
 
 UNCOUNTED: Final = -1
-"""The return value of `begin` when starts cannot be counted. The attempt may run."""
+"""The return value of `start_attempt` when starts cannot be counted. The attempt may run."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -42,7 +42,7 @@ class AttemptStart:
     start: str = ""
 
 
-_BEGIN: Final = LuaScript("""
+_START: Final = LuaScript("""
 -- KEYS: attempt, result, starts. ARGV: attempt, mark, hops, ttl in ms, generation, start. Returns 0 if a later attempt
 -- or another copy has started, otherwise the number of this copy's starts. If the task has a result, the attempt
 -- expires with it. The set of starts has one more member, `of <copy>`, because an older client may change the
@@ -74,7 +74,7 @@ return redis.call('SCARD', KEYS[3]) - 1
 class AttemptOperations(Operations):
     """The `Store` methods for attempts."""
 
-    async def begin(self, start: AttemptStart, *, ttl_s: float) -> int:
+    async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:
         """Register the start of an attempt, for `ttl_s` seconds or until the task's result expires.
 
         Returns:
@@ -84,7 +84,7 @@ class AttemptOperations(Operations):
         """
         keys = [attempt_key(start.generation, start.task_id), result_key(start.task_id), _starts_key(start)]
         args = [start.attempt, start.mark, start.hops, ttl_ms(ttl_s), start.generation, start.start]
-        return int(await self.transport.run("begin an attempt", _BEGIN, keys, args))
+        return int(await self.transport.run("start an attempt", _START, keys, args))
 
     async def release_start(self, start: AttemptStart) -> None:
         """Remove a start that did not crash its process."""

@@ -63,9 +63,9 @@ class Store(
         """Read the store's time and adjust `clock`."""
         await self._read_clock("read the store's clock")
 
-    async def _read_clock(self, what: str) -> None:
+    async def _read_clock(self, operation: str) -> None:
         asked = Clock.steady()
-        self.transport.adjust_clock(await self.transport.command(what, "TIME", durable=False), asked)
+        self.transport.adjust_clock(await self.transport.command(operation, "TIME", durable=False), asked)
 
     async def notify(self, channel: str, payload: str) -> None:
         """Publish a notification. Notifications can be lost, so subscribers must also poll."""

@@ -84,7 +84,7 @@ class Storeless(Store):
     async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
         return []
 
-    async def begin(self, start: AttemptStart, *, ttl_s: float) -> int:
+    async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:
         return UNCOUNTED
 
     async def cancel(

@@ -208,8 +208,8 @@ end
 class DeadLetterIndex(Operations):
     """The index of the dead letters."""
 
-    async def _run(self, what: str, script: LuaScript, *args: Any) -> Any:
-        return await self.transport.run(what, script, KEYS, args)
+    async def _run(self, operation: str, script: LuaScript, *args: Any) -> Any:
+        return await self.transport.run(operation, script, KEYS, args)
 
     async def position(self) -> int | None:
         """Return the stream offset up to which all records are applied, or `None` for an empty index."""

@@ -17,12 +17,12 @@ from fogactors.store.results import CANCELLED
 from fogactors.store.schedules import Schedule
 from fogactors.wire.codec import decode
 
-_WHAT: Final = "copy the store"
+_OPERATION: Final = "copy the store"
 
 
 def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[bytes], Awaitable[None]], list[bytes]]]:
     """Return, by kind of data, an idempotent function that copies one item, and the items to call it with."""
-    read, write = source.execute, partial(target.transport.command, _WHAT)
+    read, write = source.execute, partial(target.transport.command, _OPERATION)
 
     async def copy_key(key: bytes) -> None:
         """Copy a string, or the fields of a hash, with its remaining time to live."""

@@ -112,13 +112,13 @@ class FlowWork(Struct, frozen=True):
     Attributes:
         steps: to publish and `confirm`.
         has_more: whether another call would return more steps.
-        has_ended: whether the flow has finished, and is not closed yet.
+        is_finished: whether the flow has finished, and is not closed yet.
         in_flight: how many steps of a running flow are taken and have not finished.
     """
 
     steps: tuple[ReadyStep, ...] = ()
     has_more: bool = False
-    has_ended: bool = False
+    is_finished: bool = False
     in_flight: int = 0
 
 
@@ -127,13 +127,13 @@ class FlowState(Struct, frozen=True):
 
     Attributes:
         steps: how many were added.
-        ended: how many of them have a result.
+        finished: how many of them have a result.
         end: the node that finished the flow; `None` while it runs.
     """
 
     head: FlowHead
     steps: int
-    ended: int
+    finished: int
     end: int | None
 
 
@@ -346,8 +346,8 @@ _NO_TASK: Final = FlowNode(number=0).task
 class FlowStore(Operations):
     """The flows of all services."""
 
-    async def _run(self, what: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
-        return await self.transport.run(what, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
+    async def _run(self, operation: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
+        return await self.transport.run(operation, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
 
     async def add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float) -> bool:
         """Add the next nodes to a flow. Return false, and add nothing, if the flow has finished.
@@ -370,9 +370,9 @@ class FlowStore(Operations):
             lease_s: seconds after which they can be taken again, unless they are confirmed or have finished.
         """
         lease_ms = round(lease_s * 1000)
-        found, has_more, has_ended, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
+        found, has_more, is_finished, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
         steps = tuple(ReadyStep(number, msgspec.Raw(task), bool(is_repeat)) for number, task, is_repeat in found)
-        return FlowWork(steps, bool(has_more), bool(has_ended), in_flight)
+        return FlowWork(steps, bool(has_more), bool(is_finished), in_flight)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
         """Mark taken steps as published."""
@@ -388,10 +388,10 @@ class FlowStore(Operations):
 
     async def state(self, flow_id: str) -> FlowState | None:
         """Return the progress of a flow; `None` if there is no such flow."""
-        head, steps, ended, end = await self._run("read a flow", _STATE, flow_id)
+        head, steps, finished, end = await self._run("read a flow", _STATE, flow_id)
         if head is None:
             return None
-        return FlowState(decode(head, FlowHead), int(steps), int(ended or 0), None if end is None else int(end))
+        return FlowState(decode(head, FlowHead), int(steps), int(finished or 0), None if end is None else int(end))
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         """Return the result of a step, or a page of a gather's from position `start`; `None` if it has not finished."""

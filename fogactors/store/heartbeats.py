@@ -31,11 +31,11 @@ class HeartbeatOperations(Operations):
 
     async def heartbeats(self) -> list[Heartbeat]:
         """Return the latest unexpired heartbeat of each process, sorted by node and role."""
-        command, what = self.transport.command, "read the heartbeats"
-        keys: list[bytes] = sorted(await command(what, "SMEMBERS", _INDEX))
-        bodies: list[bytes | None] = await command(what, "MGET", *keys) if keys else []
+        command, operation = self.transport.command, "read the heartbeats"
+        keys: list[bytes] = sorted(await command(operation, "SMEMBERS", _INDEX))
+        bodies: list[bytes | None] = await command(operation, "MGET", *keys) if keys else []
         if expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]:
-            await command(what, "SREM", _INDEX, *expired)
+            await command(operation, "SREM", _INDEX, *expired)
         found: list[Heartbeat] = []
         for body in filter(None, bodies):
             with suppress(WireError):  # Another program wrote this key.
@@ -91,10 +91,10 @@ class HeartbeatWriter:
         self._is_closed = True
         self._connection.close()
 
-    def _transact(self, what: str, *commands: Sequence[Argument]) -> Any:
+    def _transact(self, operation: str, *commands: Sequence[Argument]) -> Any:
         if self._is_closed:
-            raise StoreUnavailable(f"{what}: this writer is closed")
-        return self._connection.transact(what, commands)[0]
+            raise StoreUnavailable(f"{operation}: this writer is closed")
+        return self._connection.transact(operation, commands)[0]
 
 
 def broker_key(node: str) -> str:

@@ -189,7 +189,7 @@ class LimitStore(Operations):
         """Release a permit or a position on the list. Idempotent. `run_s`: seconds that the task ran, or 0."""
         await self._run("release a permit", _RELEASE, permit, run_s, durable=False)
 
-    async def _run(self, what: str, script: LuaScript, permit: Permit, *more: float, durable: bool) -> Any:
+    async def _run(self, operation: str, script: LuaScript, permit: Permit, *more: float, durable: bool) -> Any:
         keys = [prefix + permit.key for prefix in (STATE, _PERMITS, _WAITING)]
         args = [*astuple(permit), round(permit.keep_s * 1000), *more]
-        return await self.transport.run(what, script, keys, args, durable=durable)
+        return await self.transport.run(operation, script, keys, args, durable=durable)

@@ -65,14 +65,14 @@ class RedisTransport(Transport):
         self._slots = anyio.Semaphore(CONNECTIONS)
         self._subscriptions: set[_Notifications] = set()
 
-    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
-        async with self._request(what):
+    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
+        async with self._request(operation):
             return await self._client.execute_command(*command)
 
     async def run(
-        self, what: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
+        self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
-        async with self._request(what):
+        async with self._request(operation):
             return await self._script(script.source)(keys=keys, args=args)
 
     @asynccontextmanager
@@ -94,8 +94,8 @@ class RedisTransport(Transport):
     def blocking(self) -> BlockingTransport:
         client: Any = redis.Redis.from_url(self._url, **_options(f"{self._name}-beat", Retry))  # pyright: ignore[reportUnknownMemberType]
 
-        def transact(what: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
-            with _translated(what), client.pipeline(transaction=len(commands) > 1) as pipeline:
+        def transact(operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+            with _translated(operation), client.pipeline(transaction=len(commands) > 1) as pipeline:
                 for command in commands:
                     pipeline.execute_command(*command)
                 return pipeline.execute()
@@ -119,10 +119,10 @@ class RedisTransport(Transport):
         return found
 
     @asynccontextmanager
-    async def _request(self, what: str) -> AsyncGenerator[None]:
+    async def _request(self, operation: str) -> AsyncGenerator[None]:
         """Wait for a free connection, apply the request timeout and translate errors."""
-        self.check_open(what)
-        with _request_timeout(what), _translated(what):
+        self.check_open(operation)
+        with _request_timeout(operation), _translated(operation):
             async with self._slots:
                 yield
 
@@ -184,31 +184,31 @@ def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
 
 
 @contextmanager
-def _translated(what: str) -> Generator[None]:
-    """Raise the errors of redis-py as `StoreRejected` or `StoreUnavailable`, with `what` was attempted."""
+def _translated(operation: str) -> Generator[None]:
+    """Raise the errors of redis-py as `StoreRejected` or `StoreUnavailable`, with `operation` was attempted."""
     try:
         yield
     except (AuthenticationError, NoPermissionError) as error:
-        raise StoreRejected(f"{what}: Redis refuses: {error}") from error
+        raise StoreRejected(f"{operation}: Redis refuses: {error}") from error
     except (RedisError, OSError) as error:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
-            raise StoreRejected(f"{what}: Redis shows a certificate that is not trusted: {error}") from error
+            raise StoreRejected(f"{operation}: Redis shows a certificate that is not trusted: {error}") from error
         if "NOPERM" in str(error) or "ACL failure" in str(error):  # from a script it is a plain ResponseError
-            raise StoreRejected(f"{what}: Redis refuses: {error}") from error
-        raise StoreUnavailable(f"{what}: {type(error).__name__}: {error}") from error
+            raise StoreRejected(f"{operation}: Redis refuses: {error}") from error
+        raise StoreUnavailable(f"{operation}: {type(error).__name__}: {error}") from error
     except RuntimeError as error:
         if not _is_closed_transport(error):
             raise
-        raise StoreUnavailable(f"{what}: the connection to Redis was closed") from error
+        raise StoreUnavailable(f"{operation}: the connection to Redis was closed") from error
 
 
 @contextmanager
-def _request_timeout(what: str) -> Generator[None]:
+def _request_timeout(operation: str) -> Generator[None]:
     try:
         with anyio.fail_after(CALL_TIMEOUT_S):
             yield
     except TimeoutError:
-        raise StoreUnavailable(f"{what}: Redis did not reply within {CALL_TIMEOUT_S:g} s") from None
+        raise StoreUnavailable(f"{operation}: Redis did not reply within {CALL_TIMEOUT_S:g} s") from None
 
 
 @contextmanager

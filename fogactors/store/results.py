@@ -125,7 +125,7 @@ class ResultOperations(Operations):
         return "recorded" if await self.transport.run("record a result", _RECORD, keys, args) else "duplicate"
 
     async def record_new(self, results: Sequence[TaskResult], *, ttl_s: float = RESULT_TTL_S) -> list[int]:
-        """Store several results in one request, for tasks whose attempts were not registered with `begin`.
+        """Store several results in one request, for tasks whose attempts were not registered with `start_attempt`.
 
         Each channel receives one notification with its task IDs, separated by spaces.
 

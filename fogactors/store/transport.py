@@ -81,23 +81,23 @@ class Transport(ABC):
         self.is_closed = False
 
     @abstractmethod
-    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
+    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         """Run a Redis command and return its reply.
 
         redis-py converts replies that contain scores, hashes or a status. Read those in a script, whose replies are the
         same on every transport.
 
         Args:
-            what: The operation, for error messages, such as `read a result`.
+            operation: The operation, for error messages, such as `read a result`.
             command: The name and the arguments.
             durable: Whether the embedded store waits for its journal before it replies.
         """
 
     async def run(
-        self, what: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
+        self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
-        """Run a script and return its reply. See `command` for `what` and `durable`."""
-        return await self.command(what, "EVALSHA", script.sha, len(keys), *keys, *args, durable=durable)
+        """Run a script and return its reply. See `command` for `operation` and `durable`."""
+        return await self.command(operation, "EVALSHA", script.sha, len(keys), *keys, *args, durable=durable)
 
     @abstractmethod
     def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
@@ -115,10 +115,10 @@ class Transport(ABC):
         """Return the fields of the Redis `INFO` command and the `appendfsync` setting, as far as they are available."""
         return {}
 
-    def check_open(self, what: str) -> None:
+    def check_open(self, operation: str) -> None:
         """Raise `StoreUnavailable` if the client is closed, so that a late request does not reconnect it."""
         if self.is_closed:
-            raise StoreUnavailable(f"{what}: this client is closed")
+            raise StoreUnavailable(f"{operation}: this client is closed")
 
     def adjust_clock(self, reply: Sequence[bytes | int], asked: float) -> None:
         """Adjust the clock, given the reply to `TIME` and the value of `Clock.steady` before the request."""

@@ -329,8 +329,8 @@ async def fog(
             )
     # Outside of all that runs, and only where the test itself came to its end: the first error is the one to see.
     if unused := failures.unused():
-        told = ", ".join(f"{count} of {name}" for name, count in unused.items())
-        raise AssertionError(f"failures that fail_next armed and no attempt met: {told}")
+        summary = ", ".join(f"{count} of {name}" for name, count in unused.items())
+        raise AssertionError(f"failures that fail_next armed and no attempt met: {summary}")
 
 
 def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:

@@ -46,7 +46,8 @@ async def test_a_cluster_status_is_parsed(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("output", "kind"), [(REFUSED, "refused"), (DOWN, "away"), (BOOTS, "away"), ("Error: no such queue", "failed")]
+    ("output", "kind"),
+    [(REFUSED, "refused"), (DOWN, "unavailable"), (BOOTS, "unavailable"), ("Error: no such queue", "failed")],
 )
 async def test_a_failure_has_its_kind(tmp_path, output, kind):
     (tmp_path / "answer").write_text(output)

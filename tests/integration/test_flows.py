@@ -36,7 +36,7 @@ async def submit_many(path: Path) -> FlowHandle[int]:
 async def wait_progress(handle: FlowHandle[int], share: float) -> None:
     async def is_reached() -> bool:
         status = await handle.status()
-        return status.has_ended or status.progress >= share
+        return status.is_finished or status.progress >= share
 
     await eventually(is_reached, f"{share:.0%} of the steps", timeout=60)
 

@@ -15,42 +15,42 @@ COPY = AttemptStart("me-1", generation=0, attempt=2, mark="12:00:01", hops=1)
 
 
 async def test_only_the_first_copy_of_an_attempt_may_begin(store, other):
-    assert await store.begin(COPY, ttl_s=60)
-    assert not await other.begin(replace(COPY, mark="12:00:02"), ttl_s=60)
-    assert not await other.begin(replace(COPY, mark=""), ttl_s=60)
+    assert await store.start_attempt(COPY, ttl_s=60)
+    assert not await other.start_attempt(replace(COPY, mark="12:00:02"), ttl_s=60)
+    assert not await other.start_attempt(replace(COPY, mark=""), ttl_s=60)
 
 
 async def test_a_redelivered_copy_may_begin_again(store, other):
-    assert await store.begin(COPY, ttl_s=60)
-    assert await other.begin(COPY, ttl_s=60)
+    assert await store.start_attempt(COPY, ttl_s=60)
+    assert await other.start_attempt(COPY, ttl_s=60)
 
 
 async def test_a_republished_copy_replaces_the_original(store, other):
-    assert await store.begin(COPY, ttl_s=60)
-    assert await other.begin(replace(COPY, hops=2), ttl_s=60)
-    assert not await store.begin(COPY, ttl_s=60)
-    assert not await store.begin(replace(COPY, hops=3, mark="12:00:02"), ttl_s=60)
+    assert await store.start_attempt(COPY, ttl_s=60)
+    assert await other.start_attempt(replace(COPY, hops=2), ttl_s=60)
+    assert not await store.start_attempt(COPY, ttl_s=60)
+    assert not await store.start_attempt(replace(COPY, hops=3, mark="12:00:02"), ttl_s=60)
 
 
 async def test_no_earlier_attempt_may_begin_after_a_later_one(store, other):
     later = replace(COPY, attempt=3, mark="12:00:09", hops=2)
-    assert await store.begin(COPY, ttl_s=60)
-    assert await store.begin(later, ttl_s=60)
-    assert not await other.begin(COPY, ttl_s=60)
-    assert not await other.begin(replace(COPY, hops=7), ttl_s=60)
-    assert await other.begin(later, ttl_s=60)
+    assert await store.start_attempt(COPY, ttl_s=60)
+    assert await store.start_attempt(later, ttl_s=60)
+    assert not await other.start_attempt(COPY, ttl_s=60)
+    assert not await other.start_attempt(replace(COPY, hops=7), ttl_s=60)
+    assert await other.start_attempt(later, ttl_s=60)
 
 
 async def test_attempts_of_other_tasks_and_generations_are_independent(store):
-    assert await store.begin(replace(COPY, attempt=3), ttl_s=60)
-    assert await store.begin(replace(COPY, generation=1, attempt=1, mark=""), ttl_s=60)
-    assert await store.begin(replace(COPY, task_id="me-2", attempt=1, mark=""), ttl_s=60)
+    assert await store.start_attempt(replace(COPY, attempt=3), ttl_s=60)
+    assert await store.start_attempt(replace(COPY, generation=1, attempt=1, mark=""), ttl_s=60)
+    assert await store.start_attempt(replace(COPY, task_id="me-2", attempt=1, mark=""), ttl_s=60)
 
 
 async def test_an_attempt_expires(store, harness):
-    assert await store.begin(COPY, ttl_s=1)
+    assert await store.start_attempt(COPY, ttl_s=1)
     await harness.advance(1.1)
-    assert await store.begin(replace(COPY, mark="12:00:02"), ttl_s=60)
+    assert await store.start_attempt(replace(COPY, mark="12:00:02"), ttl_s=60)
 
 
 # -- expiry with the result: a task submitted again under the same id must not look like an old copy
@@ -73,14 +73,14 @@ async def record_with_others(store):
 async def record_behind_its_end(store):
     """Begin after the result is recorded, and end a second time."""
     await store.record(result(), ttl_s=1)
-    assert await store.begin(COPY, ttl_s=60)
+    assert await store.start_attempt(COPY, ttl_s=60)
     assert await store.record(result(state="failed"), ttl_s=60) == "duplicate"
 
 
 async def begin_behind_its_end(store):
     """Begin after the result is recorded, and crash before a second end."""
     await store.record(result(), ttl_s=1)
-    assert await store.begin(COPY, ttl_s=60)
+    assert await store.start_attempt(COPY, ttl_s=60)
 
 
 async def cancel(store):
@@ -91,27 +91,27 @@ async def cancel(store):
 async def test_an_attempt_expires_with_the_result(store, other, harness, end):
     others = [replace(COPY, task_id="me-2", generation=1), replace(COPY, task_id="me-2"), replace(COPY, task_id="me-3")]
     for each in (COPY, replace(COPY, generation=1), *others):
-        assert await store.begin(each, ttl_s=60)
+        assert await store.start_attempt(each, ttl_s=60)
     await end(store)
-    assert not await other.begin(AGAIN, ttl_s=60)
+    assert not await other.start_attempt(AGAIN, ttl_s=60)
     await harness.advance(1.1)
-    assert await other.begin(AGAIN, ttl_s=60)
+    assert await other.start_attempt(AGAIN, ttl_s=60)
     for each in (replace(COPY, generation=1), *others):
-        assert not await other.begin(replace(each, attempt=1, mark=""), ttl_s=60)
+        assert not await other.start_attempt(replace(each, attempt=1, mark=""), ttl_s=60)
 
 
 async def test_the_result_of_an_older_generation_does_not_expire_an_attempt(store, harness):
     await record(store)
-    assert await store.begin(replace(COPY, generation=1), ttl_s=60)
+    assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await harness.advance(1.1)
-    assert not await store.begin(replace(AGAIN, generation=1), ttl_s=60)
+    assert not await store.start_attempt(replace(AGAIN, generation=1), ttl_s=60)
 
 
 async def test_no_result_of_another_generation_expires_an_attempt(store, harness):
-    assert await store.begin(replace(COPY, generation=1), ttl_s=60)
+    assert await store.start_attempt(replace(COPY, generation=1), ttl_s=60)
     await record(store)
     await harness.advance(1.1)
-    assert not await store.begin(replace(AGAIN, generation=1), ttl_s=60)
+    assert not await store.start_attempt(replace(AGAIN, generation=1), ttl_s=60)
 
 
 # -- starts: the store counts those whose process has not released them
@@ -122,43 +122,43 @@ def start(name, copy=COPY):
 
 
 async def test_each_start_of_a_copy_counts_until_it_is_released(store, other):
-    assert [await store.begin(start(name), ttl_s=60) for name in ("n1:a", "n2:b", "n3:c")] == [1, 2, 3]
+    assert [await store.start_attempt(start(name), ttl_s=60) for name in ("n1:a", "n2:b", "n3:c")] == [1, 2, 3]
     await other.release_start(start("n2:b"))
-    assert await other.begin(start("n4:d"), ttl_s=60) == 3
+    assert await other.start_attempt(start("n4:d"), ttl_s=60) == 3
 
 
 async def test_a_repeated_begin_or_release_counts_once(store):
-    assert [await store.begin(start("n1:a"), ttl_s=60) for _ in range(2)] == [1, 1]
+    assert [await store.start_attempt(start("n1:a"), ttl_s=60) for _ in range(2)] == [1, 1]
     for _ in range(2):
         await store.release_start(start("n1:a"))
-    assert await store.begin(start("n2:b"), ttl_s=60) == 1
+    assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1
 
 
 async def test_releasing_an_unknown_start_does_nothing(store):
     await store.release_start(start("n1:a"))
-    assert await store.begin(start("n2:b"), ttl_s=60) == 1
+    assert await store.start_attempt(start("n2:b"), ttl_s=60) == 1
 
 
 async def test_releasing_a_start_of_an_earlier_publish_does_nothing(store, other):
-    assert await store.begin(start("n1:a"), ttl_s=60) == 1
-    assert await other.begin(start("n2:b", replace(COPY, hops=2)), ttl_s=60) == 1
+    assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
+    assert await other.start_attempt(start("n2:b", replace(COPY, hops=2)), ttl_s=60) == 1
     await store.release_start(start("n1:a"))
     await other.release_start(start("n2:b", replace(COPY, hops=2)))
-    assert await other.begin(start("n3:c", replace(COPY, hops=2)), ttl_s=60) == 1
+    assert await other.start_attempt(start("n3:c", replace(COPY, hops=2)), ttl_s=60) == 1
 
 
 @pytest.mark.parametrize(
     "later", [replace(COPY, hops=2), replace(COPY, attempt=3, mark="12:00:09"), replace(COPY, generation=1)]
 )
 async def test_the_starts_of_an_earlier_publish_do_not_count_for_the_next(store, later):
-    assert await store.begin(start("n1:a"), ttl_s=60) == 1
-    assert await store.begin(start("n2:b", later), ttl_s=60) == 1
+    assert await store.start_attempt(start("n1:a"), ttl_s=60) == 1
+    assert await store.start_attempt(start("n2:b", later), ttl_s=60) == 1
     await store.release_start(start("n1:a"))
-    assert await store.begin(start("n3:c", later), ttl_s=60) == 2
+    assert await store.start_attempt(start("n3:c", later), ttl_s=60) == 2
 
 
 async def test_starts_expire_with_the_result(store, harness):
-    assert await store.begin(start("n1:a", AGAIN), ttl_s=60) == 1
+    assert await store.start_attempt(start("n1:a", AGAIN), ttl_s=60) == 1
     await record(store)
     await harness.advance(1.1)
-    assert await store.begin(start("n2:b", AGAIN), ttl_s=60) == 1
+    assert await store.start_attempt(start("n2:b", AGAIN), ttl_s=60) == 1

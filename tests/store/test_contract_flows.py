@@ -90,7 +90,7 @@ async def test_the_first_failure_or_cancellation_ends_the_flow(store, number):
     await store.flows.add(HEAD, joined(), 60)
     await store.cancel(result(number, "cancelled"))
     await store.record(result(2, "failed"))
-    assert await store.flows.take(ID, 10, 60) == FlowWork(has_ended=True)
+    assert await store.flows.take(ID, 10, 60) == FlowWork(is_finished=True)
     assert await store.flows.state(ID) == FlowState(HEAD, 3, 1 + bool(number), number)
     assert await store.flows.results(ID, number, 0) == ResultPage([result(number, "cancelled")])
     assert await states(store) == ["cancelled", "failed", "cancelled"]
@@ -109,13 +109,13 @@ async def test_a_failure_fills_its_error_slot_also_before_the_rest_of_its_member
     assert await store.flows.results(ID, -1, 0) == ResultPage([result(1, "failed"), -2], 2, returns_errors=True)
 
 
-@pytest.mark.parametrize(("added", "has_ended"), [(3, True), (4, False)])
-async def test_only_an_incomplete_flow_ends_with_the_lease_of_its_submitter(store, harness, added, has_ended):
+@pytest.mark.parametrize(("added", "is_finished"), [(3, True), (4, False)])
+async def test_only_an_incomplete_flow_ends_with_the_lease_of_its_submitter(store, harness, added, is_finished):
     await store.flows.add(HEAD, joined()[:added], 0.05)
     await take(store, lease_s=0.05)
     await store.flows.confirm(ID, [1, 2])
     await harness.advance(0.1)
-    assert (await store.flows.take(ID, 10, 60)).has_ended == has_ended
+    assert (await store.flows.take(ID, 10, 60)).is_finished == is_finished
 
 
 async def test_a_flow_and_its_results_expire_only_after_it_is_closed(store, harness):

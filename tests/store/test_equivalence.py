@@ -114,7 +114,7 @@ FEATURES = [
         call("result", task),
         call("cancel", results(task, "cancelled"), ttl_s=seconds, keep_s=seconds),
         call("cancelled"),
-        call("begin", start, ttl_s=seconds),
+        call("start_attempt", start, ttl_s=seconds),
         call("release_start", start),
     ],
     *(

@@ -48,7 +48,7 @@ ENDS = {"record", "result", "notify_done", "flow"}
 LETTERS = {"position", "mark", "get", "scan"}
 REAPS = LETTERS | {"apply", "sweep", "due_flows"}
 RUNS = ENDS | {
-    *("begin", "release_start", "cancelled", "paused", "put_step"),
+    *("start_attempt", "release_start", "cancelled", "paused", "put_step"),
     *("acquire_permit", "renew_permit", "release_permit", "listen_limits"),
 }
 SUBMITS = ENDS | {"cancel", "listen_done", "get", "claim", "confirm"}
@@ -116,7 +116,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "cancel": lambda: store.cancel(CANCELLED),
         "cancelled": store.cancelled,
         "release_start": lambda: store.release_start(AttemptStart("me-3", 0, 1, "m", 0, "n:a")),
-        "begin": lambda: store.begin(AttemptStart("me-3", 0, 1, "m", 0), ttl_s=60),
+        "start_attempt": lambda: store.start_attempt(AttemptStart("me-3", 0, 1, "m", 0), ttl_s=60),
         "claim": lambda: store.claim("k", "me-1", ttl_s=60),
         "confirm": lambda: store.confirm("k", "me-1", ttl_s=60),
         "notify_done": lambda: store.notify(done_channel("me-1"), "me-1"),

@@ -31,7 +31,7 @@ async def test_writes_of_scripts_survive_a_restart() -> None:
     try:
         async with client(server.url_of("executor")) as store:
             for each in results:
-                assert await store.begin(AttemptStart(each.task_id, 0, 1, "mark", 0), ttl_s=60)
+                assert await store.start_attempt(AttemptStart(each.task_id, 0, 1, "mark", 0), ttl_s=60)
                 await store.record(each)
         await server.kill9()
         await server.start()

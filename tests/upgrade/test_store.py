@@ -94,7 +94,7 @@ async def test_cancellation_is_preserved(data):
 async def test_crashed_start_is_still_counted(data):
     [(value,)] = sql(data, "SELECT value FROM entries WHERE kind = 'attempt'")
     async with upgraded(data) as store:
-        assert await store.begin(AttemptStart(**json.loads(value)[0] | {"start": "new"}), ttl_s=60) == 2
+        assert await store.start_attempt(AttemptStart(**json.loads(value)[0] | {"start": "new"}), ttl_s=60) == 2
 
 
 async def test_rate_limit_is_preserved(data):

@@ -280,18 +280,18 @@ class ClusterBuilder(SentinelActor):
             state.master = None
             return None
 
-    async def _announce(self, who: str | None) -> None:
-        """Tell the other nodes that ours is blank (`who`: our node), joins another (that node), or has data (None)."""
+    async def _announce(self, node: str | None) -> None:
+        """Tell the other nodes that ours is blank (`node`: our node), joins another (that node), or has data (None)."""
         store, key = self._state.store, blank_lease(self._state.node)
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             announced = await store.holder(key)
             if (
-                announced not in (None, who)
+                announced not in (None, node)
                 and (lease := await store.acquire(key, announced, ANNOUNCEMENT_TTL_S)) is not None
             ):
                 await store.release(lease)
-            if who is not None:
-                await store.acquire(key, who, ANNOUNCEMENT_TTL_S)
+            if node is not None:
+                await store.acquire(key, node, ANNOUNCEMENT_TTL_S)
 
     async def _with_announcement(self, peer: plan.Peer) -> plan.Peer:
         """Return the peer with what its sentinel has announced."""

@@ -30,9 +30,9 @@ class LocalTransport(Transport):
         self._keyspace = keyspace
         self._inboxes: set[Inbox] = set()
 
-    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
+    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         await checkpoint()
-        self.check_open(what)
+        self.check_open(operation)
         responses: list[Any] = []
         responded = anyio.Event()
 
@@ -62,7 +62,7 @@ class LocalTransport(Transport):
             inbox.close()
 
     def blocking(self) -> BlockingTransport:
-        return BlockingTransport(lambda _what, commands: self._keyspace.transact(commands), lambda: None)
+        return BlockingTransport(lambda _operation, commands: self._keyspace.transact(commands), lambda: None)
 
     async def disconnect(self) -> None:
         for inbox in self._inboxes:

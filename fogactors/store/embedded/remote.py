@@ -44,9 +44,9 @@ class RemoteTransport(Transport):
         self._connection: _StoreClientProtocol | None = None
         self._connecting = anyio.Lock()
 
-    async def command(self, what: str, *command: Argument, durable: bool = True) -> Any:
-        connection = await self._connect(what)
-        return _values(what, await connection.request([to_bytes(command)], durable=durable))[0]
+    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
+        connection = await self._connect(operation)
+        return _values(operation, await connection.request([to_bytes(command)], durable=durable))[0]
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
@@ -70,25 +70,25 @@ class RemoteTransport(Transport):
                 inbox.close()
             self._connection.abort("this client is closed")
 
-    async def _connect(self, what: str) -> _StoreClientProtocol:
-        self.check_open(what)
+    async def _connect(self, operation: str) -> _StoreClientProtocol:
+        self.check_open(operation)
         if self._connection is not None and not self._connection.failure:
             return self._connection
         try:
             with anyio.fail_after(REPLY_TIMEOUT_S):
                 async with self._connecting:
                     if self._connection is None or self._connection.failure:
-                        self._connection = await self._log_in(what)
+                        self._connection = await self._log_in(operation)
                     return self._connection
         except OSError as error:
-            raise _unreachable(what, error) from error
+            raise _unreachable(operation, error) from error
 
-    async def _log_in(self, what: str) -> _StoreClientProtocol:
+    async def _log_in(self, operation: str) -> _StoreClientProtocol:
         connection = _StoreClientProtocol(self._hosts)
         await asyncio.get_running_loop().create_connection(lambda: connection, *self._hosts.hosts[0])
         try:
-            _values(what, await connection.send(0, _login(self._hosts)))
-            self.check_open(what)
+            _values(operation, await connection.send(0, _login(self._hosts)))
+            self.check_open(operation)
         except BaseException:
             connection.abort("the login failed")
             raise
@@ -176,19 +176,19 @@ class _BlockingConnection:
         self._hosts = hosts
         self._socket: socket.socket | None = None
 
-    def transact(self, what: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+    def transact(self, operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
         request = StoreRequest(1, [to_bytes(command) for command in commands], durable=False)
         try:
             if self._socket is None:
                 self._socket = socket.create_connection(self._hosts.hosts[0], REPLY_TIMEOUT_S)
-                _values(what, _exchange(self._socket, _login(self._hosts)))
-            return _values(what, _exchange(self._socket, frame(request)))
+                _values(operation, _exchange(self._socket, _login(self._hosts)))
+            return _values(operation, _exchange(self._socket, frame(request)))
         except StoreRejected:
             self.close()
             raise
         except (OSError, DecodeError) as error:
             self.close()
-            raise _unreachable(what, error) from error
+            raise _unreachable(operation, error) from error
 
     def close(self) -> None:
         if self._socket is not None:
@@ -210,11 +210,11 @@ def _login(hosts: Hosts) -> bytes:
     return HEADER + frame(hosts.password.encode())
 
 
-def _values(what: str, reply: StoreReply) -> list[Any]:
+def _values(operation: str, reply: StoreReply) -> list[Any]:
     if reply.error:
-        raise (StoreRejected if reply.is_rejected else StoreUnavailable)(f"{what}: {reply.error}")
+        raise (StoreRejected if reply.is_rejected else StoreUnavailable)(f"{operation}: {reply.error}")
     return reply.values
 
 
-def _unreachable(what: str, error: Exception) -> StoreUnavailable:
-    return StoreUnavailable(f"{what}: the store cannot be reached: {str(error) or 'timed out'}")
+def _unreachable(operation: str, error: Exception) -> StoreUnavailable:
+    return StoreUnavailable(f"{operation}: the store cannot be reached: {str(error) or 'timed out'}")

@@ -148,7 +148,7 @@ class Handle(str, Generic[R]):
             if news != known:
                 known = news
                 yield status
-            if status.has_ended:
+            if status.is_finished:
                 return
             with suppress(ResultTimeout):  # returns early when the task ends
                 await self.outcome(POLL_S)

@@ -64,9 +64,11 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     note: str = ""
 
     @property
-    def has_ended(self) -> bool:
-        """Return whether the task has ended."""
+    def is_finished(self) -> bool:
+        """Whether the task has a final state."""
         return self.state in get_args(TaskState)
+
+    has_ended = is_finished  # The former name.
 
 
 class Tracker:
@@ -177,8 +179,8 @@ class Tracker:
                     state="running",
                     name=flow.head.name,
                     since=flow.head.created,
-                    progress=flow.ended / flow.steps,
-                    note=f"{flow.ended} of {flow.steps} steps have ended",
+                    progress=flow.finished / flow.steps,
+                    note=f"{flow.finished} of {flow.steps} steps have ended",
                 )
         except (StoreError, WireError) as error:
             unreadable = error

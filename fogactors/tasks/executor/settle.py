@@ -92,7 +92,7 @@ class HeldTask(Struct, eq=False):
         result: the result of its success, once it was offered to the store.
         is_in_history: whether the history says that it runs.
         is_settled: whether it was settled together with others.
-        starts: the number that `Store.begin` returned; `None` for a fresh delivery, or if the store did not answer.
+        starts: the number that `Store.start_attempt` returned; `None` for a first delivery or an unavailable store.
     """
 
     task: TaskMessage
@@ -360,11 +360,11 @@ class Settler:
             await (self.cancelled if record.state == "cancelled" else self.duplicate)(held)
             return True
         start = self._started.setdefault(held, self.store.start_of(held.task))
-        held.starts = await self.store.begin(start, held.limit_s)
+        held.starts = await self.store.start_attempt(start, held.limit_s)
         if held.starts != 0 and held.crashes > CRASHES_ALLOWED:
             # An executor that has only lost its connection may be about to release its start.
             await anyio.sleep(RECHECK_CRASHES_S)
-            held.starts = await self.store.begin(start, held.limit_s)
+            held.starts = await self.store.start_attempt(start, held.limit_s)
         if held.starts == 0:
             await self.duplicate(held)
         elif held.crashes > CRASHES_ALLOWED:

@@ -97,12 +97,14 @@ class GuardedStore:
             task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{uuid4().hex[:12]}"
         )
 
-    async def begin(self, start: AttemptStart, limit_s: float) -> int | None:
-        """Count the start of an attempt that takes at most `limit_s` seconds, as `Store.begin` does.
+    async def start_attempt(self, start: AttemptStart, limit_s: float) -> int | None:
+        """Count the start of an attempt that takes at most `limit_s` seconds, as `Store.start_attempt` does.
 
         Return `None` if the store does not answer; the attempt may run then.
         """
-        return await self._breaker.try_call(lambda: self._store.begin(start, ttl_s=self._result_ttl_s + limit_s))
+        return await self._breaker.try_call(
+            lambda: self._store.start_attempt(start, ttl_s=self._result_ttl_s + limit_s)
+        )
 
     async def release_start(self, start: AttemptStart) -> None:
         """Release a start, so that it does not count as a crash.
@@ -115,7 +117,7 @@ class GuardedStore:
     async def check_recovery(self) -> None:
         """Ask an unavailable store whether it has recovered, so that this is noticed without any task."""
         if self._breaker.is_open:
-            await self._breaker.try_call(lambda: self._store.begin(_PROBE, ttl_s=1.0))
+            await self._breaker.try_call(lambda: self._store.start_attempt(_PROBE, ttl_s=1.0))
 
     def _report(self, error: str) -> None:
         at, count = self._now(), self.unrecorded

@@ -81,7 +81,7 @@ class Advancer:
             published = 0
             while True:
                 taken = await self.store.flows.take(flow_id, WINDOW, self.timings.flow_lease_s)
-                if taken.has_ended:
+                if taken.is_finished:
                     await self._finish(flow_id)
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)

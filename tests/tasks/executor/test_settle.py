@@ -117,7 +117,7 @@ async def test_reads_do_not_delay_the_recovery_check():
     with anyio.fail_after(8):
         while isinstance(told[-1], ResultStoreUnavailable):  # as many look-ups come as there can
             await its.result(task)
-            await its.begin(its.start_of(task), 1.0)
+            await its.start_attempt(its.start_of(task), 1.0)
             await anyio.sleep(0.01)
     assert [type(each) for each in told] == [ResultStoreUnavailable, ResultStoreRecovered]
 
