@@ -96,15 +96,15 @@ async def _live(node: str | None, role: str | None, wait: float, json: bool) -> 
     replies = await ask_roles("tree", node, role, wait)
     if json or not replies:
         print_replies(replies, json=json)
-    # Each role of a process answers with the tree of the whole process.
-    seen: set[bytes] = set()
+    # Every role of a process replies with the tree of the whole process, so print the replies of only one role.
+    first_roles: dict[tuple[str, ...], str] = {}
     for reply in () if json else replies:
-        body = bytes(reply.data or b"[]")
-        if body not in seen:
-            seen.add(body)
+        roots = msgspec.json.decode(reply.data or b"[]", type=tuple[ActorNode, ...])
+        layout = (reply.node, *(child.path for root in roots for child in root.children))
+        if first_roles.setdefault(layout, reply.role) == reply.role:
             console = create_console()
             console.print(printable(reply.node), style="bold")
-            console.print(tree_live(msgspec.json.decode(body, type=tuple[ActorNode, ...])))
+            console.print(tree_live(roots))
     return 0 if replies else 1
 
 
