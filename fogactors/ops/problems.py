@@ -108,7 +108,7 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
-    if snapshot.queues and not snapshot.queues.note and _queue(snapshot, DLQ) is None:
+    if snapshot.queues and (snapshot.queues.lacks_dlq if snapshot.queues.note else _queue(snapshot, DLQ) is None):
         yield Problem(
             "no_topology",
             f"the broker has no queue {DLQ}",

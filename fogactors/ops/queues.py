@@ -34,7 +34,7 @@ from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.times import utc_now
 from fogactors.wire.access import control_queue
-from fogactors.wire.topology import DLQ_STREAM, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
+from fogactors.wire.topology import DLQ, DLQ_STREAM, RPC_PREFIX, delayed_s, due_queue, fog_topology, is_delay_queue
 from fogactors.wire.work import work_delay_queue, work_queue
 
 QUEUES: Final = "fogactors.queues"
@@ -114,12 +114,14 @@ class Queues(Struct, frozen=True, kw_only=True):
     Attributes:
         delayed: Messages whose delay runs. They are in queues for all, so which one they come back to is unknown.
         note: Why some fields are unknown; empty: none is.
+        lacks_dlq: Whether the broker reported that `dlq` does not exist. It is only set together with `note`.
         journal_error: Why the broker of a `fogactors up` takes no messages, such as a full disk; empty: it does.
     """
 
     queues: tuple[QueueState, ...]
     delayed: int = 0
     note: str = ""
+    lacks_dlq: bool = False
     journal_error: str = field(default="", name="trouble")
 
 
@@ -134,7 +136,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
     try:
         found = await (_read_embedded(settings.bus.url) if settings.uses_up else _read_rabbitmq(settings))
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
-        found = Queues(queues=tuple(await _by_declares(clients, names)), note=f"the other columns are unknown: {error}")
+        found = replace(await _by_declares(clients, names), note=f"the other columns are unknown: {error}")
     system = {queue.name for queue in fog_topology(tuple(tier.name for tier in settings.tiers)).queues}
     with anyio.move_on_after(PAUSED_S), suppress(StoreError):
         store = await clients.open_store()
@@ -255,7 +257,7 @@ def _rate(row: Mapping[str, Any], what: str) -> float:
     return float(row.get("message_stats", {}).get(f"{what}_details", {}).get("rate", 0.0))
 
 
-async def _by_declares(clients: Clients, names: Sequence[str]) -> list[QueueState]:
+async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
     """Ask for the queues that are known by name: those of the settings, and of the services whose workers beat."""
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
@@ -264,12 +266,14 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> list[QueueStat
         known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
     known += [due_queue(name) for name in known if not is_delay_queue(name)]
     found: list[QueueState] = []
-    bus = await clients.open_bus()
+    bus, lacks_dlq = await clients.open_bus(), False
     for name in dict.fromkeys((*known, *names)):
-        with suppress(QueueMissing, AccessRefused):  # this user may not see it
+        try:
             info = await bus.inspect(name)
             found.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
-    return found
+        except (QueueMissing, AccessRefused) as error:  # A restricted user cannot see all queues.
+            lacks_dlq |= name == DLQ and isinstance(error, QueueMissing)
+    return Queues(queues=tuple(found), lacks_dlq=lacks_dlq)
 
 
 # -- `fogactors up`

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -12,7 +13,7 @@ from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.ops.queues import Queues, read_queues
 from fogactors.runtime.connect import connect
 from fogactors.wire.topology import TASKS, due_queue, retry_exchange
-from tests.integration.fog import Services, connected
+from tests.integration.fog import Services, connected, own_vhost
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
@@ -68,6 +69,12 @@ async def test_without_the_management_api_lengths_are_known(fog):
     [line] = done.said
     assert line == Mentions("fogactors:", "http://127.0.0.1:1")
     assert [row.split() for row in done.out.splitlines()[1:]] == [[QUEUE, "3", "0"]]
+
+
+async def test_missing_topology_is_reported_without_the_management_api(fog):
+    with own_vhost(fog.services) as empty:
+        done = await fog.run("status", "--json", services=replace(empty, management_url="http://user:x@127.0.0.1:1"))
+    assert "no_topology" in [problem["code"] for problem in json.loads(done.out)["problems"]]
 
 
 @pytest.mark.also_up
