@@ -92,7 +92,7 @@ def flow(tasks: int) -> dict[str, dict[str, float]]:
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             os.environ["FOGACTORS_RUNTIME_DIR"] = folder
             given = [word.format(data=f"{folder}/data") for word in words]
-            up = stack.enter_context(running("up", "--no-live", *given, until="up is up"))
+            up = stack.enter_context(running("up", *given, until="up is up"))
             stack.enter_context(running("worker", "ours:bench", "--concurrency", "100", until="is up"))
             count = min(tasks, IN_MEMORY) if way == "--memory" else tasks
             p50_ms, per_s = anyio.run(measure, count, backend_options={"use_uvloop": True})
@@ -104,7 +104,7 @@ def queued(tasks: int) -> dict[str, float]:
     """Measure how many tasks wait that no worker takes."""
     with tempfile.TemporaryDirectory() as folder:
         os.environ["FOGACTORS_RUNTIME_DIR"] = folder
-        words = ("up", "--no-live", "--data", f"{folder}/data", "--sync", "normal")
+        words = ("up", "--data", f"{folder}/data", "--sync", "normal")
         with running(*words, until="up is up") as up:
             with running("worker", "ours:bench", until="is up"):
                 pass  # programs submit only where a service has had a worker

@@ -8,7 +8,7 @@ of several blank nodes may begin.
 
 Some actions cannot be undone: `Bootstrap` makes a cluster, `Join` enters one, `ForgetThenJoin` removes a member from
 one, `WipeThenJoin` puts a node's data aside, and `Recover` gives up members whose data is lost. For each a function
-here checks its conditions (`_why_not_...`), and each is planned once more, on a fresh look, right before it is carried
+here checks its conditions (`_*_blocker`), and each is planned once more, on a fresh look, right before it is carried
 out. Only `Recover` needs a person's decision as well: `fogactors cluster recover`.
 
 `tests/cluster/model` runs this function through every order of looks, actions and faults.

@@ -37,7 +37,7 @@ class Role:
 
 
 CONSOLE: Final = "console"
-"""This role shows what only `app` knows, so its tree is made there."""
+"""The console depends on `ops` and `web`, which this package cannot import, so the CLI builds its tree."""
 
 ROLES: dict[str, Role] = {
     role.name: role

@@ -65,7 +65,7 @@ def node_of(task_id: str) -> tuple[str, int] | None:
 
 
 class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The data of a flow for its result and for the history, with the meanings that they have in a `Task`."""
+    """The data of a flow for its result and for the history, with the same meanings as in a `TaskMessage`."""
 
     id: str
     name: str
@@ -83,7 +83,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         error_slot: the slot that a step fills when it does not succeed.
         after: the node that must succeed before a step is ready.
         name: the name of a step's task.
-        task: the JSON of a step's `Task`.
+        task: the JSON of a step's `TaskMessage`.
         members: the number of a gather's slots.
         returns_errors: whether a gather returns the failures of its members as values.
     """

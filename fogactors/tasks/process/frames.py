@@ -44,7 +44,7 @@ class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
 
 
 class RunTask(Struct, frozen=True, array_like=True, tag="run"):
-    """The command to run a task. `args`: JSON, as in `Task.args`. `traceparent`: that of the attempt."""
+    """The command to run a task. `args`: JSON, as in `TaskMessage.args`. `traceparent`: that of the attempt."""
 
     module: str
     name: str
