@@ -22,7 +22,7 @@ from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange
 
 from fogactors.bus.amqp.bus import CLOSE_S, DECLARE_TIMEOUT_S
 from fogactors.bus.amqp.connection import CloseReason, describe
-from fogactors.bus.amqp.login import connect_any, login_error, login_mechanism, socket_error, tls_context
+from fogactors.bus.amqp.login import CLIENT, connect_any, login_error, login_mechanism, socket_error, tls_context
 from fogactors.bus.base import Message, fits_property
 from fogactors.bus.embedded.channel import WireMessage
 from fogactors.bus.hosts import Hosts, parse_hosts
@@ -175,7 +175,7 @@ async def _connect(hosts: Hosts, name: str, index: int, timeout: float) -> Abstr
                 ssl=tls is not None,
                 ssl_context=tls,
                 auth=login_mechanism(hosts),
-                client_properties={"product": "fogactors", "connection_name": name},
+                client_properties=CLIENT | {"connection_name": name},
             )
         except exceptions.ProbableAuthenticationError as error:
             raise login_error(address, hosts, error.args[0], 403) from error

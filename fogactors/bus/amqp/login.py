@@ -16,6 +16,8 @@ from fogactors.bus.amqp.frames import PROTOCOL_HEADER, FrameError
 from fogactors.bus.hosts import Hosts
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
+CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
+"""The properties that identify our clients. `fogactors up` rejects those with another `up_protocol`."""
 CAPABILITIES: Final[FieldTable] = {
     "authentication_failure_close": True,
     "basic.nack": True,
@@ -133,7 +135,7 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     mechanism = login_mechanism(hosts)
     if mechanism not in start.mechanisms.split():
         raise AccessRefused(f"{control.purpose} offers no login by {mechanism}, only by {start.mechanisms}")
-    properties: Any = {"product": "fogactors", "connection_name": name, "capabilities": CAPABILITIES}
+    properties: Any = CLIENT | {"connection_name": name, "capabilities": CAPABILITIES}
     response = f"\0{hosts.user}\0{hosts.password}" if mechanism == "PLAIN" else ""
     tune = await control.call(commands.Connection.StartOk(properties, mechanism, response))
     control.send(commands.Connection.TuneOk(tune.channel_max, tune.frame_max, heartbeat_s))

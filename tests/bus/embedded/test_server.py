@@ -465,6 +465,15 @@ async def test_first_frame_must_be_a_small_correct_login(sent, code):
         assert frame.unmarshal(await peer.receive())[2].reply_code == code
 
 
+async def test_client_of_an_earlier_version_is_rejected():
+    start = commands.Connection.StartOk({"product": "fogactors"}, "PLAIN", f"\0user\0{KEY}")
+    async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
+        await peer.send(PROTOCOL_HEADER)
+        await peer.receive()
+        await peer.send(frame.marshal(start, 0))
+        assert frame.unmarshal(await peer.receive())[2].reply_code == 540
+
+
 async def test_connection_gets_only_one_login_attempt():
     async with served() as port, await anyio.connect_tcp("127.0.0.1", port) as peer:
         for sent in (PROTOCOL_HEADER, wrong_login()):

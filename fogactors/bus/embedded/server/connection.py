@@ -22,6 +22,7 @@ from fogactors.bus.amqp.frames import (
     FrameReader,
     read_method,
 )
+from fogactors.bus.amqp.login import CLIENT
 from fogactors.bus.base import BusStats
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection as BrokerConnection
@@ -240,7 +241,11 @@ class ServerConnection(asyncio.Protocol):
         if start.mechanism != "PLAIN" or not hmac.compare_digest(password.encode(), self._password.encode()):
             raise ProtocolError(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
         start.unmarshal(payload[4:])
-        self._name = str((start.client_properties or {}).get("connection_name") or "client")
+        client = start.client_properties or {}
+        if client.get("product") == CLIENT["product"] and client.get("up_protocol") != CLIENT["up_protocol"]:
+            # A worker that cannot use the store would keep consuming tasks and fail them.
+            raise ProtocolError(540, "NOT_IMPLEMENTED - this client needs the same fogactors version as `fogactors up`")
+        self._name = str(client.get("connection_name") or "client")
         self._is_logged_in = True
         self._reader.frame_max = FRAME_MAX
         self._timer = self.loop.call_later(OPEN_S, self.abort)
