@@ -14,7 +14,7 @@ import sqlite3
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -97,7 +97,7 @@ class _Changes:
     emptied: list[tuple[str, int]] = field(default_factory=list[Any])
     entries: dict[tuple[str, str], tuple[float | None, bytes] | None] = field(default_factory=dict[Any, Any])
     chunks: dict[int, bytes | None] = field(default_factory=dict[int, Any])
-    is_upgrade: bool = False
+    upgrade_chunk: Callable[[bytes], bytes] | None = None
 
 
 @dataclass(slots=True)
@@ -227,9 +227,9 @@ class Journal:
     def drop(self, kind: str, key: str) -> None:
         self._now().entries[kind, key] = None
 
-    def mark_upgraded(self) -> None:
-        """Set the current version, in the same transaction as the other changes of this event loop iteration."""
-        self._now().is_upgrade = True
+    def mark_upgraded(self, convert_chunk: Callable[[bytes], bytes]) -> None:
+        """Convert all chunks and set the current version, atomically with the other changes of this loop iteration."""
+        self._now().upgrade_chunk = convert_chunk
         self.needs_upgrade = False
 
     async def saved(self) -> str:
@@ -264,9 +264,9 @@ class Journal:
         """Save a chunk of the history; `None` deletes it."""
         self._now().chunks[position] = chunk
 
-    def read_all_chunks(self) -> dict[int, bytes]:
-        """Return all saved chunks by position, in order. This blocks, so call it only at startup."""
-        return dict(self._reader.execute("SELECT position, chunk FROM history ORDER BY position"))
+    def chunk_sizes(self) -> Iterator[tuple[int, int]]:
+        """Yield the position and size in bytes of each saved chunk, in order. This blocks, so use it at startup."""
+        return self._reader.execute("SELECT position, length(chunk) FROM history ORDER BY position")
 
     def read_chunk(self, position: int) -> bytes:
         """Return a saved chunk. This blocks for one indexed read, but does not wait for a commit in progress."""
@@ -353,7 +353,9 @@ class Journal:
         run = self._connection.executemany
         with self._connection:
             self._connection.execute("BEGIN")
-            if any(changes.is_upgrade for changes in all_changes):
+            for convert in filter(None, (changes.upgrade_chunk for changes in all_changes)):
+                self._connection.create_function("convert", 1, convert)
+                self._connection.execute("UPDATE OR ROLLBACK history SET chunk = convert(chunk)")
                 self._connection.execute(f"PRAGMA user_version = {VERSION}")
             run("INSERT OR REPLACE INTO messages VALUES (?, ?, ?, ?, ?, ?)", added)
             marks = [(id_, returns) for id_, returns in delivered.items() if id_ not in removed]

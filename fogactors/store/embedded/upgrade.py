@@ -72,17 +72,16 @@ async def upgrade(journal: Journal, keyspace: Keyspace) -> None:
         # Ready steps may have been published already. An expired lease makes workers check them for duplicates.
         for number in converted.execute("ZPOPMIN", b"fog:flow:%b:ready" % flow_id, _FLOW_WINDOW)[::2]:
             converted.execute("ZADD", b"fog:flow:%b:taken" % flow_id, 0, number)
-    history = journal.read_all_chunks()
 
     # The journal commits once per event loop iteration, so there must be no `await` between these changes.
     keyspace.update_time()
     _copy_keys(converted, keyspace)
-    _move_history(journal, keyspace, history)
+    _index_history(journal, keyspace)
     for kind, key, _, _ in old:
         journal.drop(kind, key)
     if journal.entries.get("queue", {}).pop(_RPC_QUEUE, None):
         journal.drop("queue", _RPC_QUEUE)
-    journal.mark_upgraded()
+    journal.mark_upgraded(lambda chunk: msgspec.msgpack.encode((b"chunk", chunk)))
     if error := await journal.saved():
         raise ConfigError(f"cannot upgrade {journal.path}: {error}; no data was lost, so fix the cause and retry")
     logging.getLogger("fogactors.store").warning(
@@ -154,13 +153,13 @@ def _copy_keys(source: Keyspace, target: Keyspace) -> None:
         target.database.expire(key, expires)
 
 
-def _move_history(journal: Journal, keyspace: Keyspace, history: dict[int, bytes]) -> None:
-    for position, chunk in history.items():
-        size = len(chunk) + OVERHEAD_BYTES
-        journal.put_chunk(position, None)  # Deleting first lets SQLite reuse the pages.
-        keyspace.execute("XADD", "fog:history:log", f"{position}-0", "chunk", chunk)
-        keyspace.execute("RPUSH", "fog:history:index:sizes", f"{position} {size}")
-        keyspace.execute("HSET", "fog:history:index:state", "last", position)
-        keyspace.execute("HINCRBY", "fog:history:index:state", "bytes", size)
+def _index_history(journal: Journal, keyspace: Keyspace) -> None:
+    """Make the saved chunks the entries of the history stream. They can be large, so they stay in the journal."""
+    put, total, last = keyspace.database.put, 0, 0
+    for number, (last, size) in enumerate(journal.chunk_sizes()):
+        put("stream", b"fog:history:log", last.to_bytes(8) + bytes(8), last)
+        put("list", b"fog:history:index:sizes", number.to_bytes(8), b"%d %d" % (last, size + OVERHEAD_BYTES))
+        total += size + OVERHEAD_BYTES
+    keyspace.execute("HSET", "fog:history:index:state", "last", last, "bytes", total)
     # Version 2 did not save the limits. The defaults must not trim the history before the reaper sets them.
     keyspace.execute("HSET", "fog:history:limits", "keep_s", 2**32, "max_bytes", 2**50)
