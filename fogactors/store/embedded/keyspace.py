@@ -119,17 +119,17 @@ class Keyspace:
             StoreUnavailable: The command failed, as it would on Redis.
             StoreRejected: The command, an option or the script is not supported.
         """
-        name, *args = to_bytes(command)
         with self._lock:
             self.update_time()
             self._has_written, self._wall_clock = False, True
             try:
+                name, *args = to_bytes(command)
                 reply = self._run_script(*args) if name == b"EVALSHA" else self._dispatch(name, args)
             except ReplyError as error:
                 raise StoreUnavailable(str(error)) from error
             except NotImplementedError as error:
                 raise StoreRejected(str(error)) from error
-            except (TypeError, ValueError, LookupError) as error:
+            except (TypeError, ValueError, LookupError, OverflowError) as error:
                 raise StoreRejected(f"the embedded store does not support these arguments: {error}") from error
         return reply.encode() if isinstance(reply, str) else reply
 

@@ -107,7 +107,7 @@ class _StoreServerProtocol(asyncio.Protocol):
     def _handle(self, body: bytearray) -> None:
         try:
             request = decode_request(body)
-        except DecodeError:
+        except (DecodeError, UnicodeError, RecursionError):
             self._transport.abort()
             return
         if request.channels is not None:

@@ -67,6 +67,13 @@ async def test_foreign_scripts_are_rejected(command):
             await store.transport.command("test", *command)
 
 
+@pytest.mark.parametrize("command", [(), ("XADD", "stream", "9" * 30, "field", "value")], ids=["empty", "overflow"])
+async def test_malformed_commands_are_rejected(command):
+    async with serving() as (_, port), client(port) as store:
+        with pytest.raises(StoreRejected):
+            await store.transport.command("test", *command)
+
+
 async def test_oversized_request_fails_in_the_client():
     async with serving() as (_, port), client(port) as store:
         with pytest.raises(MessageTooLarge):
