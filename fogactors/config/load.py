@@ -256,6 +256,8 @@ class _Reader:
             name = f"{table}.{key}" if table else key
             hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
             return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
+        # Several tables may have the suggested key. The last one wins, so the successor of an old table comes last.
+        known.sort(key=lambda each: RENAMED.get(f"{table}.{each[1]}") == ".".join(each))
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
             return ConfigError(f"{_word(key)}: a key outside a table{hint}", key=key, source=self.file)

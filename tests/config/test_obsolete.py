@@ -47,6 +47,7 @@ def test_old_names_follow_normal_precedence(text, env, source):
         ("", {OLD: "soon"}, [OLD]),
         ("[coord]\nurl = 'nats://host'", {}, ["[coord] url"]),
         ("[coord]\nresult_ttl = 1", {}, ["[coord] result_ttl:", "[store] result_ttl_s"]),
+        ("[coord]\nurll = 1", {}, ["[coord] urll:", "[store] url"]),
         ("coord = 1", {}, ["[coord]"]),
     ],
 )
