@@ -7,10 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
-import msgspec
 import pytest
 
-from fogactors.runtime.instance import Instance, running_instance
+from fogactors.runtime.instance import running_instance
 from tests.cli.test_cli import start, wait_line
 from tests.support.cache import CONSTRAINTS, cached, environment
 
@@ -51,10 +50,8 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     folder = tmp_path_factory.mktemp("up")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(folder))
-        # It takes the password of the last one, and the clients' own tests log in as guest.
+        patch.setenv("FOGACTORS_UP__PASSWORD", "guest")  # The clients' own tests log in as guest.
         path = folder / "data/up.json"
-        path.parent.mkdir()
-        path.write_bytes(msgspec.json.encode(Instance("amqp://guest:guest@127.0.0.1", 0)))
         process = start("up", "--no-live", "--data", str(path.parent))
         try:
             wait_line(process, "up is up")
