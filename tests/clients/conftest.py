@@ -1,4 +1,4 @@
-"""A `fogactors up`, and an environment with clients that are not ours."""
+"""Fixtures for a `fogactors up` instance and an environment with third-party clients."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
+import msgspec
 import pytest
 
-from fogactors.runtime.instance import running_instance
+from fogactors.runtime.instance import Instance, running_instance
 from tests.cli.test_cli import start, wait_line
 from tests.support.cache import CONSTRAINTS, cached, environment
 
@@ -19,7 +20,7 @@ SUITES = ("aio-pika", "aiormq")
 
 @pytest.fixture(scope="session")
 def clients() -> Path:
-    """The environment. Its folder `sources` has the archives of those clients whose tests we run."""
+    """Return the client environment. Its `sources` directory has the archives of the clients whose tests we run."""
     requirements = HERE / "requirements.txt"
 
     def commands(folder: Path) -> list[list[str]]:
@@ -46,12 +47,16 @@ def sources(clients: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The URL of a `fogactors up` that keeps all on disk."""
+    """Provide the URL of a `fogactors up` that stores all data on disk."""
     folder = tmp_path_factory.mktemp("up")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(folder))
-        patch.setenv("FOGACTORS_UP__PASSWORD", "guest")  # The clients' own tests log in as guest.
+        # The clients' own tests log in as guest. That is too short for `[up] password`, but `up` reuses its previous
+        # password if the instance file is private.
         path = folder / "data/up.json"
+        path.parent.mkdir(mode=0o700)
+        path.touch(mode=0o600)
+        path.write_bytes(msgspec.json.encode(Instance("amqp://guest:guest@127.0.0.1", 0)))
         process = start("up", "--no-live", "--data", str(path.parent))
         try:
             wait_line(process, "up is up")
