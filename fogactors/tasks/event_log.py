@@ -29,6 +29,8 @@ from fogactors.text import printable
 REPEAT_S: Final = 60.0
 """The minimum interval between two warnings about the same failure of an actor."""
 
+_LINKS: Final = "*/link"
+"""The key of the outage that all broker connections share."""
 _ACTORS: Final = "fogactors.actors"
 _LEVELS: Final = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()}
 _FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "message_id", "request_id": "message_id"}
@@ -57,8 +59,9 @@ class _Outage:
 class Log:
     """A subscriber that logs the events of an actor system.
 
-    An outage causes a warning when it starts, once a minute, when the type of error changes, and on recovery. Other
-    failed restarts, and repeated losses of a flapping connection, are logged at debug level.
+    A broker outage logs one warning when it starts and one info line when it ends, however many connections the
+    process has. It logs another warning if the type of error changes. Failed reconnects are logged at debug level, and
+    so are further outages within `REPEAT_S`. Any other actor that keeps failing logs a warning every `REPEAT_S`.
 
     Args:
         is_connected: Returns whether the connection that the actors depend on is open. While it is not, their failures
@@ -93,27 +96,29 @@ class Log:
 
     def _classify(self, event: ActorEvent, is_link: bool) -> tuple[int, dict[str, float]]:
         """Update the actor's outage, and return the event's level and additional fields."""
+        key = _LINKS if is_link else event.path
         match event:
             case ActorExited(exit=Exit(is_failure=True, error=error)) | RestartFailed(error=error):
-                return self._failed(event, type(error)) if is_link or self._is_connected() else (logging.DEBUG, {})
-            case ActorStarted() if (outage := self._outages.pop(event.path, None)) and outage.since is not None:
+                return self._failed(key, event, type(error)) if is_link or self._is_connected() else (logging.DEBUG, {})
+            case ActorStarted() if (outage := self._outages.pop(key, None)) and outage.since is not None:
                 if is_link:  # The last warning is remembered, because a connection may flap.
-                    self._outages[event.path] = dataclasses.replace(outage, since=None)
-                level = logging.WARNING if outage.warned_at >= outage.since else logging.DEBUG
+                    self._outages[key] = dataclasses.replace(outage, since=None)
+                level = logging.INFO if outage.warned_at >= outage.since else logging.DEBUG
                 return level, {"downtime_s": round(event.at - outage.since, 1)}
-            case SupervisorPaused() if event.pauses > 1 or not self._is_connected():
+            case SupervisorPaused() if event.pauses > 1 or event.child == "link" or not self._is_connected():
                 return logging.DEBUG, {}
             case _:
                 return _LEVELS[getattr(event, "level", "info")], {}
 
-    def _failed(self, event: ActorEvent, error: type) -> tuple[int, dict[str, float]]:
-        outage = self._outages.setdefault(event.path, _Outage())
+    def _failed(self, key: str, event: ActorEvent, error: type) -> tuple[int, dict[str, float]]:
+        outage = self._outages.setdefault(key, _Outage())
         if outage.since is None:
             outage.since = event.at
-        if error is outage.warned_error and event.at - outage.warned_at < REPEAT_S:
+        is_reported = key == _LINKS and outage.warned_at >= outage.since
+        if error is outage.warned_error and (is_reported or event.at - outage.warned_at < REPEAT_S):
             outage.suppressed += 1
             return logging.DEBUG, {}
-        self._outages[event.path] = _Outage(outage.since, event.at, error)
+        self._outages[key] = _Outage(outage.since, event.at, error)
         extra = {"downtime_s": round(event.at - outage.since, 1), "suppressed": outage.suppressed}
         return logging.WARNING, {name: value for name, value in extra.items() if value}
 

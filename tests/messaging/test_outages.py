@@ -1,4 +1,4 @@
-"""What a program logs about its connection: little, and enough."""
+"""A program logs connection problems without redundant messages."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from .support import Got, word
 
 @pytest.mark.asyncio
 async def test_subscriptions_that_end_with_the_connection_log_nothing(caplog: pytest.LogCaptureFixture):
+    caplog.set_level("INFO", "fogactors.connection")
     url, got = f"memory://{word()}", Got()
     async with EventBus(url, source="shop") as bus:
         for group in "abc":
@@ -25,16 +26,19 @@ async def test_subscriptions_that_end_with_the_connection_log_nothing(caplog: py
         faults = embedded_broker(url).faults
         faults.down()
         await eventually(lambda: len(caplog.messages) > 0, "it says that the connection is lost")
-        await anyio.sleep(0.3)  # some tries to connect
+        await anyio.sleep(0.3)  # Allow several connection attempts.
         faults.up()
         await eventually(lambda: caplog.records[-1].event == "ActorStarted", "it says that the connection is back")
         await bus.publish("a.b")
         await got.wait(3)
-    assert [each.name for each in caplog.records] == ["fogactors.connection"] * 2
+    assert [(each.name, each.levelname) for each in caplog.records] == [
+        ("fogactors.connection", "WARNING"),
+        ("fogactors.connection", "INFO"),
+    ]
 
 
 @pytest.mark.asyncio
-async def test_the_client_library_does_not_log_an_unavailable_broker(caplog: pytest.LogCaptureFixture):
+async def test_client_library_does_not_log_unavailable_broker(caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.INFO), pytest.raises(BusUnavailable):
         await AmqpBus("amqp://127.0.0.1:1/", name="shop").open(timeout=2)
     assert caplog.messages == []

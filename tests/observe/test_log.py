@@ -1,4 +1,4 @@
-"""What becomes a line, and how often."""
+"""Test which events are logged, and how often."""
 
 import io
 import json
@@ -47,7 +47,22 @@ def started(at: float, path: str = "a/link") -> ActorStarted:
     return ActorStarted(path=path, at=at, incarnation=2, duration_s=0.1)
 
 
-def test_outage_is_logged_once_a_minute_and_on_recovery(caplog):
+@pytest.fixture(autouse=True)
+def _capture_info(caplog):
+    caplog.set_level("INFO", "fogactors.connection")
+    caplog.set_level("INFO", "fogactors.actors")
+
+
+def test_outage_of_several_connections_logs_one_warning_and_one_recovery(caplog):
+    paths = ("a/link", "b/link", "c/link")
+    logged(*(lost(0, path) for path in paths), *(started(2, path) for path in paths))
+    assert [(each.levelname, each.event) for each in caplog.records] == [
+        ("WARNING", "ActorExited"),
+        ("INFO", "ActorStarted"),
+    ]
+
+
+def test_long_outage_is_logged_again_only_if_its_cause_changes(caplog):
     events: list[object] = [lost(0)]
     for second in range(1, 101):
         events.append(RestartFailed(path="a/link", at=second, incarnation=1, error=BusUnavailable("refused")))
@@ -56,8 +71,6 @@ def test_outage_is_logged_once_a_minute_and_on_recovery(caplog):
     logged(*events, started(130), started(130, "a/other"))
     assert [(each.event, each.fields.get("downtime_s")) for each in caplog.records] == [
         ("ActorExited", None),
-        ("SupervisorPaused", None),
-        ("RestartFailed", 60.0),
         ("RestartFailed", 101.0),
         ("ActorStarted", 130.0),
     ]
@@ -133,7 +146,7 @@ async def test_task_failure_in_the_test_kit_is_logged_once(caplog, ids):
     assert (record.exc_info[1].type, record.exc_info[1].detail) == ("ValueError", "declined")
 
 
-def test_a_value_from_outside_forges_neither_another_value_nor_a_line(stream):
+def test_untrusted_value_cannot_forge_fields_or_lines(stream):
     blocked = LoopBlocked(
         at=datetime.now(UTC), node="here", blocked_s=30.0, task_name='a" level="info', location="b\x1b[2J\r"
     )
@@ -143,7 +156,7 @@ def test_a_value_from_outside_forges_neither_another_value_nor_a_line(stream):
     assert line.endswith(r"""task_name="a\" level=\"info" location=b\x1b[2J\r""")
 
 
-def test_an_error_of_the_users_own_has_its_traceback(stream):
+def test_application_error_includes_traceback(stream):
     def buggy() -> None:
         raise KeyError("price")
 
@@ -174,7 +187,7 @@ def cli_logging(stream, line_format, *application_handlers):
         root.setLevel(level)
 
 
-def test_what_user_code_logs_is_a_line_with_the_ids_of_its_task(stream):
+def test_user_log_lines_include_task_ids(stream):
     with cli_logging(stream, "json"):
         logging.getLogger("shop").debug("hidden")
         logging.getLogger("shop").info("open")
@@ -194,7 +207,7 @@ def test_what_user_code_logs_is_a_line_with_the_ids_of_its_task(stream):
     assert second == first | ids | {"level": "warning", "message": "2 left\nof 3", "price": 1.5}
 
 
-def test_the_traceback_of_a_failed_event_handler_stands_on_lines_of_its_own(stream):
+def test_event_handler_traceback_is_printed_on_separate_lines(stream):
     with cli_logging(stream, "text"):
         fields = {"at": datetime.now(UTC), "queue": "q", "event_id": "e-1", "event_type": "a.b"}
         trace = "Traceback (most recent call last):\nKeyError: 'x'\n"
@@ -204,7 +217,7 @@ def test_the_traceback_of_a_failed_event_handler_stands_on_lines_of_its_own(stre
     assert rest == ["Traceback (most recent call last):", "KeyError: 'x'"]
 
 
-def test_what_user_code_logs_as_text_forges_no_line_and_has_its_traceback(stream):
+def test_user_text_logs_include_traceback_and_cannot_forge_lines(stream):
     with cli_logging(stream, "text"):
         try:
             raise KeyError("price")
@@ -215,7 +228,7 @@ def test_what_user_code_logs_as_text_forges_no_line_and_has_its_traceback(stream
     assert (trace[0], trace[-1]) == ("Traceback (most recent call last):", "KeyError: 'price'")
 
 
-def test_a_program_that_has_configured_logging_keeps_it(stream, caplog):
+def test_existing_logging_configuration_is_preserved(stream, caplog):
     with cli_logging(stream, "json", caplog.handler):
         logged(lost(0))
     assert ([each.event for each in caplog.records], stream.getvalue()) == (["ActorExited"], "")
@@ -223,13 +236,13 @@ def test_a_program_that_has_configured_logging_keeps_it(stream, caplog):
 
 @pytest.fixture
 def ids(caplog):
-    """Captured records have the ids."""
+    """Add message IDs to the captured log records."""
     with caplog.filtering(add_ids):
         yield
 
 
 @pytest.mark.asyncio
-async def test_handlers_of_events_and_calls_log_with_the_ids_of_their_message(caplog, ids):
+async def test_event_and_call_handler_logs_include_message_ids(caplog, ids):
     caplog.set_level("INFO", "shop")
     log = logging.getLogger("shop")
 
@@ -265,7 +278,7 @@ async def test_handlers_of_events_and_calls_log_with_the_ids_of_their_message(ca
     assert told()["outside"] == ("", "")
 
 
-def test_a_program_without_a_worker_hears_of_its_tasks_by_the_level_of_its_logger(caplog):
+def test_logger_level_controls_task_logs_without_worker(caplog):
     facts = {"at": datetime.now(UTC), "worker": "n/light", "queue_tier": "light", "priority": "normal", "attempt": 1}
     ended = TaskFinished(**facts, task_id="s-1", name="charge", state="succeeded", run_s=0.25)
     log_event(ended)
