@@ -1,4 +1,4 @@
-"""The command `fogactors`. Each command is imported only when it is called, so that it starts quickly."""
+"""The `fogactors` command. Subcommands are imported on demand to keep startup fast."""
 
 from __future__ import annotations
 
@@ -16,60 +16,41 @@ from fogactors.runtime import boot
 
 __all__ = ["app", "main"]
 
-_COMMANDS: Final = {
-    "demo": "demo:demo",
-    "up": "serve:up",
-    "backup": "serve:backup",
-    "forget": "listen:forget",
-    "migrate": "migrate:migrate",
-    "run": "serve:run",
-    "worker": "serve:worker",
-    "submit": "submit:submit",
-    "cancel": "control:cancel",
-    "where": "control:where",
-    "check": "check:check",
-    "tree": "check:tree",
-    "status": "status:status",
-    "doctor": "doctor:doctor",
-    "ping": "control:ping",
-    "nodes": "nodes:nodes",
-    "queues": "queues:queues",
-    "pause": "control:pause",
-    "resume": "control:resume",
-    "drain": "control:drain",
-    "schedule": "schedule:schedule",
-    "dlq": "dlq:dlq",
-    "topology": "topology:topology",
-    "probe": "probe:probe",
-    "access": "access:access",
-    "cluster": "cluster:cluster",
+_PANELS: Final = {
+    "Run processes": ("demo:demo", "serve:up", "serve:run", "serve:worker"),
+    "Manage tasks": ("submit:submit", "control:cancel", "control:where", "schedule:schedule", "dlq:dlq"),
+    "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
+    "Control workers": ("control:pause", "control:resume", "control:drain"),
+    "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),
+    "Maintain data": ("serve:backup", "migrate:migrate", "listen:forget", "cluster:cluster"),
 }
-"""Command to `module:name` of its function, or of its own `Typer`, in the order of the help."""
+"""The commands in each help panel, in display order, as the `module:name` of a function or a `Typer` group."""
+_COMMANDS: Final = {target.partition(":")[2]: (target, panel) for panel in _PANELS for target in _PANELS[panel]}
 
 
 class _LazyGroup(TyperGroup):
-    """The group of all commands, after `LazyGroup` in click's documentation."""
+    """The top-level command group, based on `LazyGroup` in Click's documentation."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(_COMMANDS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        # A wrong name imports all commands, so that typer can suggest the nearest one.
+        # An unknown name imports all commands, so that Typer can suggest the closest match.
         for name in (cmd_name,) if cmd_name in _COMMANDS else _COMMANDS:
             if name not in self.commands:
-                self.commands[name] = _load(name, _COMMANDS[name])
+                self.commands[name] = _load(name, *_COMMANDS[name])
         return self.commands.get(cmd_name)
 
 
-def _load(name: str, target: str) -> TyperCommand | TyperGroup:
+def _load(name: str, target: str, panel: str) -> TyperCommand | TyperGroup:
     module, _, attribute = target.partition(":")
     found = getattr(import_module(f"{__name__}.{module}"), attribute)
     if isinstance(found, typer.Typer):
         group = get_group(found)
-        group.name = name
+        group.name, group.rich_help_panel = name, panel
         return group
     alone = typer.Typer(add_completion=False)
-    alone.command(name)(found)
+    alone.command(name, rich_help_panel=panel)(found)
     command: Any = get_command(alone)
     return command
 
@@ -77,7 +58,7 @@ def _load(name: str, target: str) -> TyperCommand | TyperGroup:
 app = typer.Typer(
     name="fogactors",
     cls=_LazyGroup,
-    help="Event-driven actors that schedule work over fog and edge machines, and lose none of it.",
+    help="Run tasks and event-driven actors on fog and edge machines without losing work.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -87,7 +68,7 @@ app = typer.Typer(
 
 def _version(wanted: bool) -> None:
     if wanted:
-        from importlib.metadata import version  # imports all of `email`
+        from importlib.metadata import version  # Imported late because it loads the whole `email` package.
 
         print(f"fogactors {version('fogactors')}")
         raise typer.Exit
@@ -96,21 +77,21 @@ def _version(wanted: bool) -> None:
 @app.callback()
 def options(
     config: Annotated[
-        Path | None, typer.Option("--config", "-c", metavar="FILE", help="Instead of actors.toml in this folder.")
+        Path | None, typer.Option("--config", "-c", metavar="FILE", help="Use this file instead of ./actors.toml.")
     ] = None,
     debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks.")] = False,
     show_version: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    """Store the options before the command."""
+    """Store the global options."""
     del show_version
     state.config = config
     state.debug = debug
 
 
 def main(program: typer.Typer = app) -> None:
-    """Run a command. Every error becomes one line and an exit code."""
+    """Run a command, and convert any error into a one-line message and an exit code."""
     try:
         code = program(standalone_mode=False)
     except typer.Exit as leave:

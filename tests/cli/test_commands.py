@@ -1,17 +1,18 @@
-"""What is true of all commands alike."""
+"""Test properties that all commands share."""
 
 from __future__ import annotations
 
 import re
 
 import typer.main
+from typer.testing import CliRunner
 
 from fogactors.cli import app
 
 NO_DATA = {"run", "worker", "up", "demo", "cluster recover"}
-"""They run until they are stopped or done, and show what happens; `demo` writes its results to a file of JSON lines."""
+"""Long-running commands that print progress instead of data. `demo` writes its results to a JSON Lines file."""
 OWN_FORMAT = {"topology export", "dlq export", "access redis-acl"}
-"""What they print is JSON already, or in the format of another program."""
+"""Commands whose output is already JSON or is in another program's format."""
 
 
 def leaves(command, prefix=""):
@@ -23,7 +24,7 @@ def leaves(command, prefix=""):
         yield from leaves(command.get_command(context, name), f"{prefix} {name}".strip())
 
 
-def test_every_command_that_prints_data_prints_it_as_json_too():
+def test_every_command_that_prints_data_supports_json():
     commands = dict(leaves(typer.main.get_command(app)))
     assert set(commands) >= NO_DATA | OWN_FORMAT
     lacking = {
@@ -34,11 +35,25 @@ def test_every_command_that_prints_data_prints_it_as_json_too():
     assert lacking == set()
 
 
-def test_no_help_has_words_in_brackets_which_would_be_taken_for_markup():
+def test_help_contains_no_brackets_that_parse_as_markup():
     for name, command in leaves(typer.main.get_command(app)):
         texts = [command.help, *(getattr(parameter, "help", None) for parameter in command.params)]
         assert not [text for text in texts if text and re.search(r"\[[a-z]", text)], name
 
 
-def test_every_command_says_what_it_does():
+def test_every_command_has_description():
     assert [name for name, command in leaves(typer.main.get_command(app)) if not command.help] == []
+
+
+def test_help_groups_every_command_into_a_panel():
+    output = CliRunner().invoke(app, ["--help"]).output
+    titles = re.findall(r"─ (\w[\w ]*) ─", re.sub(r"\x1b\[[\d;]*m", "", output))
+    assert titles == [
+        "Options",
+        "Run processes",
+        "Manage tasks",
+        "Monitor",
+        "Control workers",
+        "Configure",
+        "Maintain data",
+    ]
