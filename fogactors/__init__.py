@@ -1,7 +1,7 @@
-"""fogactors: event-driven actors that schedule work over fog and edge machines, and lose none of it.
+"""fogactors: a task queue and actor system that runs work reliably on fog and edge machines.
 
-The public names. Each is imported on first use, so that `from fogactors import task` in a module of tasks costs a
-worker process nothing but the task layer.
+This module exports the public API. Each name is imported on first use, so `from fogactors import task` loads only the
+task layer in a worker process.
 """
 
 from __future__ import annotations

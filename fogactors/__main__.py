@@ -1,4 +1,4 @@
-"""`python -m fogactors`, and the command `fogactors`."""
+"""The entry point for `python -m fogactors` and the `fogactors` command."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["main"]
 
 
 def main() -> None:
-    """The entry point. A probe is asked past everything that it does not need."""
+    """Run the command line. `fogactors probe` takes a fast path that avoids importing the full CLI."""
     if sys.argv[1:2] == ["probe"]:
         from fogactors.ops import probe
 

@@ -59,8 +59,8 @@ class LoopCall(Generic[T]):
         """Block until the call finishes and return its result. An interruption, such as Ctrl-C, cancels the call.
 
         Args:
-            timeout: The seconds to wait for the result.
-            start_timeout: The seconds to wait for the loop to start the call.
+            timeout: Seconds to wait for the result.
+            start_timeout: Seconds to wait for the loop to start the call.
 
         Raises:
             ConfigError: The call did not start in time, and never will.

@@ -1,7 +1,7 @@
-"""One typed function of a user's: what it takes and returns, and its failure as data.
+"""Inspection of user functions, and serialization of their arguments, results and exceptions.
 
-Tasks, events, calls and task queues all ask here, so that a `partial`, a bound method or a pydantic model means the
-same to each of them. Worker processes import this module at each start, so it imports little.
+Tasks, events, RPC and task queues all use this module, so they treat a `partial`, a bound method or a pydantic model
+the same way. Every worker process imports it at startup, so it keeps its own imports to a minimum.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ T = TypeVar("T")
 
 
 BAD_VALUE: Final = (TypeError, ValueError, OverflowError, RecursionError)
-"""Raised by encoding or decoding a value that does not fit. msgspec's errors, and those of lone surrogates, are
-ValueErrors; RecursionError is a list that holds itself."""
+"""The exceptions raised when a value cannot be encoded or decoded. msgspec errors and lone surrogates raise
+`ValueError`, and a list that contains itself raises `RecursionError`."""
 
 JSON_TYPES: Final = (
     "use built-in types, dataclasses, TypedDicts, msgspec structs, pydantic models or pathlib.Path, "
@@ -47,15 +47,15 @@ JSON_TYPES: Final = (
 
 
 def to_json(value: Any) -> bytes:
-    """Encode a value as JSON: whatever msgspec encodes, pydantic models, paths, and subclasses of `str`.
+    """Encode a value as JSON. Supports all msgspec types, pydantic models, paths and subclasses of `str`.
 
-    Keys of a dict become text, tuples and sets become lists, `bytes` become base64, as their readers' types expect.
+    Dict keys become strings, tuples and sets become lists, and `bytes` become base64. Typed decoding restores them.
 
     Raises:
-        BAD_VALUE: it has no JSON form. NaN and infinity have none either.
+        BAD_VALUE: The value is not JSON serializable, or contains NaN or infinity.
     """
     raw = _encode(value)
-    # msgspec writes null for NaN. Only then is the value looked at, because most messages hold no null.
+    # msgspec encodes NaN as null. Most messages contain no null, so they can skip the search for NaN.
     if b"null" in raw and value is not None and (path := _find_nan(value)) is not None:
         where = f" - at `${path}`" if path else ""
         raise ValueError(f"NaN and infinity are not valid JSON; send None or a string instead{where}")
@@ -63,7 +63,7 @@ def to_json(value: Any) -> bytes:
 
 
 def from_json(raw: Raw | bytes, kind: Any = Any) -> Any:
-    """Decode JSON as a type: whatever `to_json` encodes. Raises `BAD_VALUE`."""
+    """Decode JSON as any type that `to_json` supports. Raises `BAD_VALUE`."""
     return msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
 
 
@@ -77,14 +77,14 @@ def is_json(raw: Raw | bytes, kind: Any = Any) -> bool:
 
 
 def fingerprint(value: Any) -> str:
-    """Return a hash of a value's JSON form, whatever the order of its dicts and sets. Raises `BAD_VALUE`."""
-    import hashlib  # here, so that worker processes start without it
+    """Return a hash of a value's JSON encoding, ignoring the order of dicts and sets. Raises `BAD_VALUE`."""
+    import hashlib  # Imported lazily to speed up worker process startup.
 
     return hashlib.sha256(_encode(_canonical(value))).hexdigest()[:32]
 
 
 def _canonical(value: Any) -> Any:
-    # Not msgspec's `order`, which refuses keys that are no text, and sets whose members cannot be compared.
+    # msgspec's `order` option is not used because it rejects non-string keys and sets with unorderable members.
     kind = cast("type[Any]", type(value))
     if isinstance(value, Struct):
         return [value.__struct_config__.tag, _canonical(msgspec.structs.asdict(value))]
@@ -93,7 +93,7 @@ def _canonical(value: Any) -> Any:
     if _is_model(kind):
         try:
             return Raw(_encode(_canonical(value.model_dump())))
-        except TypeError:  # a field has a type that only pydantic can encode
+        except TypeError:  # A field has a type that only pydantic can encode.
             return _canonical(_to_wire(value))
     if issubclass(kind, dict):
         return dict(sorted((_encode(key).decode(), _canonical(it)) for key, it in value.items() if it is not UNSET))
@@ -103,9 +103,9 @@ def _canonical(value: Any) -> Any:
 
 
 def reason(error: BaseException) -> str:
-    """Say in one line of bounded length why a value could not be encoded or decoded."""
+    """Return a single line of bounded length that explains why a value could not be encoded or decoded."""
     if isinstance(error, RecursionError):
-        return "it is nested too deeply, or holds itself"
+        return "the value is nested too deeply or contains itself"
     return " ".join(_text(error).split())
 
 
@@ -117,14 +117,14 @@ def _to_wire(value: Any) -> Any:
     kind = cast("type[Any]", type(value))
     if _is_model(kind):
         return value.model_dump(mode="json")
-    raise TypeError(f"{kind.__qualname__} has no JSON form")
+    raise TypeError(f"{kind.__qualname__} is not JSON serializable")
 
 
 def _from_wire(kind: type[Any], value: Any) -> Any:
     if _is_model(kind):
         try:
             return cast("Any", kind).model_validate_json(_encode(value), **_validation_options(kind))
-        except ValueError as error:  # its own text has many lines
+        except ValueError as error:  # Pydantic's own message spans multiple lines.
             problems: list[dict[str, Any]] = cast("Any", error).errors()
             text = "; ".join(
                 ": ".join(filter(None, (".".join(map(str, each["loc"])), each["msg"]))) for each in problems
@@ -142,22 +142,22 @@ def _validation_options(model: Any) -> dict[str, bool]:
 
 
 def _is_model(kind: type[Any]) -> bool:
-    """Return whether it is a pydantic model. By its methods, because pydantic is no dependency."""
+    """Return whether a class is a pydantic model, using duck typing because pydantic is not a dependency."""
     return hasattr(kind, "model_validate_json") and hasattr(kind, "model_dump")
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_to_wire).encode
 _pack: Final = msgspec.msgpack.Encoder(enc_hook=_to_wire).encode
 _MAYBE_NAN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""NaN or infinity in MessagePack, or by chance a part of a number."""
+"""Matches NaN or infinity in MessagePack. Other numbers can cause false positives."""
 
 
 def _find_nan(value: Any) -> str | None:
     """Return the path of the first NaN or infinity in a value, or `None` if there is none."""
-    with suppress(OverflowError):  # MessagePack has no integers of more than 64 bits
+    with suppress(OverflowError):  # MessagePack does not support integers wider than 64 bits.
         if not _MAYBE_NAN.search(_pack(value)):
             return None
-    # A `Raw` is JSON already, and `to_builtins` does not know it.
+    # A `Raw` is already JSON, and `to_builtins` does not support it.
     plain = msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each))
     return _nan_path(plain)
 
@@ -185,24 +185,24 @@ def read_signature(fn: Callable[..., Any], *, follow_wrapped: bool = True) -> in
 
 
 class Function:
-    """A callable, with the types of what it takes and returns.
+    """A callable together with its parameter and return types.
 
-    Any kind of callable will do: a function, a bound method, a `functools.partial`, an object with `__call__`,
-    decorated or not. What a `partial` has filled in is no parameter any more.
+    Functions, bound methods, `functools.partial` objects and objects with `__call__` are supported, with or without
+    decorators. Parameters that a `partial` has already bound are excluded.
 
     Args:
-        fn: the callable.
-        subject: the beginning of each error's text, such as `task app.shrink`; by default the function's name.
-        error: the class of errors.
+        fn: The callable.
+        subject: The prefix for error messages, such as `task app.shrink`. Defaults to the function's name.
+        error: The exception class to raise for an invalid definition.
 
     Attributes:
-        name: the function's own name, for messages.
-        is_async: whether it runs in the event loop. Any other runs in a thread, and what it returns is awaited in the
-            loop where that is a coroutine (a lambda around an async function).
-        parameters: by name.
+        name: The function's qualified name, for error messages.
+        is_async: Whether the function runs in the event loop. Other functions run in a thread. If one of them returns a
+            coroutine, as a lambda around an async function does, the coroutine is awaited in the loop.
+        parameters: The parameters by name.
 
     Raises:
-        ConfigError: it cannot be called, or is a generator. Of the class `error`.
+        ConfigError: `fn` is not callable or is a generator function. The exception is an instance of `error`.
     """
 
     __slots__ = ("_error", "_globals", "fn", "is_async", "name", "parameters", "returns", "subject")
@@ -221,7 +221,7 @@ class Function:
         self.is_async = inspect.iscoroutinefunction(called)
         self._error = error
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
-            raise self.definition_error("it is a generator, and nobody would run it; return the values as a list")
+            raise self.definition_error("generator functions are not supported; return the values as a list")
         try:
             signature = read_signature(fn)
         except (TypeError, ValueError) as problem:
@@ -235,21 +235,20 @@ class Function:
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
     def pop_injected(self, kind: type[T]) -> dict[str, T]:
-        """Take away the parameters whose default is a `kind`, because callers do not fill them. Return the defaults by
-        name."""
+        """Remove the injected parameters, whose default is an instance of `kind`, and return their defaults by name."""
         taken = {name: each.default for name, each in self.parameters.items() if isinstance(each.default, kind)}
         self.parameters = {name: each for name, each in self.parameters.items() if name not in taken}
         return taken
 
     def definition_error(self, detail: str) -> ConfigError:
-        """Make the error that says why it cannot be what it is meant to be."""
+        """Create the error for an invalid function definition."""
         return self._error(f"{self.subject}: {detail}")
 
     def hint(self, annotation: Any) -> Any:
-        """Return the type that an annotation of this function means; `Any` where there is none.
+        """Resolve one of this function's annotations to a type. A missing annotation resolves to `Any`.
 
         Raises:
-            NameError: it names what its module does not define, or not yet.
+            NameError: The annotation uses a name that the function's module has not defined yet.
         """
         if annotation is inspect.Parameter.empty:
             return Any
@@ -257,11 +256,11 @@ class Function:
         return typing.get_type_hints(holder, self._globals, include_extras=True)["it"]
 
     def typed(self, what: str, hint: Any) -> Any:
-        """Return the type as which `what` is decoded.
+        """Return the type to decode a value as, given its type hint. `what` describes the value in errors.
 
         Raises:
-            ConfigError: no JSON can ever be of this type.
-            NameError: as `hint`.
+            ConfigError: The type is not JSON serializable.
+            NameError: The type refers to an undefined name.
         """
         if hint in (object, typing.NoReturn, typing.Never) or isinstance(hint, TypeVar):
             return Any
@@ -270,18 +269,18 @@ class Function:
         except (TypeError, ValueError) as error:
             raise self.definition_error(f"{what}: {reason(error)}") from error
         if foreign is not None:
-            raise self.definition_error(f"{what}: {foreign.__qualname__} has no JSON form; {JSON_TYPES}")
+            raise self.definition_error(f"{what}: {foreign.__qualname__} is not JSON serializable; {JSON_TYPES}")
         return hint
 
     def data_decoder(self, envelope: type[Any], data_type: Any = None) -> Decoder:
-        """Return the decoder of the data in the one `envelope` that the function takes.
+        """Return a decoder for the payload of the function's single `envelope` argument.
 
         Args:
             envelope: `Event` or `QueueTask`.
-            data_type: the data's type; by default `X` of a parameter that is annotated `envelope[X]`.
+            data_type: The payload type. Defaults to `X` if the parameter is annotated as `envelope[X]`.
 
         Raises:
-            ConfigError: it does not take one such argument, or no JSON can be of the type.
+            ConfigError: The function does not take one such argument, or the type is not JSON serializable.
         """
         kind = envelope.__name__
         try:
@@ -300,7 +299,7 @@ class Function:
             if hint is not Any and isinstance(hint, type) and hint not in envelope.__mro__:
                 name = cast("type[Any]", hint).__name__
                 raise self.definition_error(
-                    f"parameter {parameter.name!r} is given a {kind}, not a {name}; annotate it as {kind}[{name}]"
+                    f"parameter {parameter.name!r} receives {kind}, not {name}; annotate it as {kind}[{name}]"
                 )
             return Any
 
@@ -308,12 +307,12 @@ class Function:
 
 
 class Decoder:
-    """Decodes JSON as one type of a function's.
+    """A JSON decoder for a type from a function's annotations.
 
-    The type may name what the module defines further down: then the decoder is made at the first use, or by `ready`.
+    If the type contains a forward reference, the decoder is built on first use or when `ready` is called.
 
     Attributes:
-        decode: returns the value in JSON bytes. Raises `BAD_VALUE`, and `ConfigError` as `ready`.
+        decode: Decodes JSON bytes. Raises `BAD_VALUE` for invalid input, and `ConfigError` for an invalid type.
     """
 
     __slots__ = ("_function", "_type", "_type_of", "decode")
@@ -327,17 +326,17 @@ class Decoder:
             self._build()
 
     def ready(self) -> Any:
-        """Return the type.
+        """Build the decoder if necessary, and return its type.
 
         Raises:
-            ConfigError: its annotations name what is not there, or it can never fit.
+            ConfigError: The annotations cannot be resolved, or the type is not JSON serializable.
         """
         if self._type is None:
             try:
                 self._build()
             except NameError as error:
                 raise self._function.definition_error(
-                    f"its annotations name {error.name!r}, which its module does not define when it runs; "
+                    f"its annotations refer to {error.name!r}, which is not defined in its module at runtime; "
                     "import it outside of `if TYPE_CHECKING`"
                 ) from error
             except (AttributeError, SyntaxError, TypeError) as error:
@@ -352,7 +351,7 @@ class Decoder:
         A function without a return annotation returns plain JSON, whose type the reader chooses.
 
         Raises:
-            BAD_VALUE: the value is not JSON serializable, or would change when decoded.
+            BAD_VALUE: The value is not JSON serializable, or would change when decoded.
         """
         raw = to_json(value)
         if value is None or self._type is Any:
@@ -375,23 +374,23 @@ class Decoder:
 
 
 class Parameter(NamedTuple):
-    """A parameter that callers fill, with the type as which it is decoded."""
+    """A parameter that callers supply, and the type that it is decoded as."""
 
     type: Any
     is_required: bool
 
 
 class Arguments:
-    """The arguments of a function as one JSON object by parameter name, and back, with their types checked.
+    """A type-checking codec between a function's arguments and a JSON object keyed by parameter name.
 
-    The object is a msgspec struct made from the signature, so a call costs one encode and one decode in C. A parameter
-    that was not given is not written: its default is the one of the code that runs the function.
+    The object is a msgspec struct built from the signature, so a call costs one encode and one decode in C. Omitted
+    arguments are not encoded, so the process that runs the function applies its own defaults.
 
     Attributes:
-        parameters: by name, after `ready`.
+        parameters: The parameters by name. Available after `ready` is called.
 
     Raises:
-        ConfigError: a parameter cannot be filled by name, or can never fit.
+        ConfigError: The function takes `*args` or `**kwargs`, or a parameter's type is not JSON serializable.
     """
 
     __slots__ = ("_decoder", "_defaults", "_function", "_positional", "_struct", "parameters")
@@ -401,7 +400,7 @@ class Arguments:
         for each in parameters:
             if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
                 raise function.definition_error(
-                    f"parameter {each} cannot be filled by name; name each parameter, and use functools.wraps in a "
+                    f"parameter {each} cannot be passed by name; name each parameter, and use functools.wraps in a "
                     "decorator"
                 )
         self._function = function
@@ -412,17 +411,17 @@ class Arguments:
         self._decoder = Decoder(function, self._build)
 
     def ready(self) -> type[Struct]:
-        """Make its types now. Raises `ConfigError`, as `Decoder.ready`."""
+        """Resolve the parameter types now. Raises `ConfigError`, like `Decoder.ready`."""
         return self._decoder.ready()
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
-        """Encode the arguments of one call. Raises `ValueError`, which says in one line what does not fit."""
+        """Encode the arguments of one call. Raises `ValueError` with a one-line message if they are invalid."""
         struct = self._struct or self.ready()
         try:
             sent = struct(*args, **kwargs)
             raw = to_json(sent)
-            # The way there and back, because the encoder does not look at the types: the caller should hear of a
-            # wrong one, not the dead letters.
+            # The encoder does not check types, so decode the result. A wrong type then raises in the caller instead
+            # of producing a dead letter later.
             received = self._decoder.decode(raw)
             for name, parameter in self.parameters.items():
                 check_unchanged(name, getattr(sent, name), getattr(received, name), parameter.type)
@@ -431,7 +430,7 @@ class Arguments:
         return Raw(raw)
 
     def encode_partial(self, kwargs: dict[str, Any]) -> Raw:
-        """Encode some of the arguments of a call. Raises `ValueError`, as `encode`."""
+        """Encode some of the arguments of a call. Raises `ValueError` if they are invalid."""
         self.ready()
         for name, value in kwargs.items():
             if name not in self.parameters:
@@ -444,7 +443,7 @@ class Arguments:
         return Raw(to_json(kwargs))
 
     def decode(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return positional and named arguments to call the function with. Raises `ValueError`, as `encode`."""
+        """Decode the positional and keyword arguments of a call. Raises `ValueError` if they are invalid."""
         try:
             given = self._decoder.decode(raw)
         except BAD_VALUE as error:
@@ -457,13 +456,13 @@ class Arguments:
         return tuple(values.pop(name) if name in values else self._defaults[name] for name in self._positional), values
 
     def by_name(self, raw: Raw | bytes) -> dict[str, Any]:
-        """Return the value of every parameter, defaults included. Raises `ValueError`, as `encode`."""
+        """Return the value of every parameter, including defaults. Raises `ValueError` for invalid arguments."""
         args, kwargs = self.decode(raw)
         return self._defaults | dict(zip(self._positional, args, strict=True)) | kwargs
 
     def fingerprint(self, raw: Raw | bytes) -> str:
         """Return a hash that is the same for calls with equal arguments. Raises `BAD_VALUE`."""
-        # Without defaults, which need not have a JSON form.
+        # Defaults are excluded because they may not be JSON serializable.
         values = self.by_name(raw).items()
         return fingerprint({name: value for name, value in values if value != self._defaults.get(name, UNSET)})
 
@@ -502,7 +501,7 @@ def _explain(error: Exception) -> str:
 
 
 def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] | None:
-    """Return the first type inside a msgspec type description that has no JSON form."""
+    """Return the first type in a msgspec type description that is not JSON serializable."""
     seen = set() if seen is None else seen
     if isinstance(node, msgspec.inspect.CustomType):
         kind = cast("type[Any]", node.cls)
@@ -510,25 +509,25 @@ def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] |
     if isinstance(node, tuple):
         parts = cast("tuple[object, ...]", node)
     elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen:
-        seen.add(id(node))  # a struct may hold itself
+        seen.add(id(node))  # Struct types can be recursive.
         parts = msgspec.structs.astuple(node)
     else:
         return None
     return next((found for part in parts if (found := _unsupported_type(part, seen))), None)
 
 
-# -- failures as data --------------------------------------------------------------------------------------------------
+# -- exception serialization -------------------------------------------------------------------------------------------
 
 MESSAGE_LIMIT: Final = 4_000
 TRACEBACK_LIMIT: Final = 16_000
-# Characters. An exception that quotes its input must not fill the store, nor make a dead letter that no queue takes.
+# Limits in characters. An exception that quotes its input must not fill the store or create an oversized dead letter.
 
 
 def error_info(error: BaseException) -> ErrorInfo:
-    """Return an exception as data: bounded, printable, encodable, whatever the user's own class does.
+    """Convert an exception to a bounded, encodable `ErrorInfo`, even if the exception's own methods raise.
 
-    Its traceback begins in the user's code. Errors of fogactors that come from no code of the user have none, but for a
-    cancellation from inside it.
+    The traceback starts at the first frame of user code. A fogactors error that did not pass through user code has no
+    traceback, unless it is a `StrayCancellation`.
     """
     is_ours = isinstance(error, FogError) and not isinstance(error, StrayCancellation)
     trace = None if is_ours and _user_frames(error.__traceback__) is None else _traceback(error)
@@ -554,7 +553,7 @@ def release_locals(error: BaseException) -> None:
             pending += cast("BaseExceptionGroup[BaseException]", current).exceptions
         while trace is not None:
             # Before Python 3.13, `clear` closes a suspended coroutine, such as a connection's reader that passed the
-            # exception on. The collector tracks only finished frames, which tells them apart.
+            # exception on. The garbage collector tracks only finished frames, so this check skips suspended ones.
             if gc.is_tracked(trace.tb_frame):
                 with suppress(RuntimeError):
                     trace.tb_frame.clear()
@@ -562,7 +561,7 @@ def release_locals(error: BaseException) -> None:
 
 
 def brief(error: ErrorInfo | None) -> str:
-    """Return a failure as one line."""
+    """Format an error as a single line."""
     if error is None:
         return ""
     return f"{error.type}: {error.message}" if error.message else error.type
@@ -571,28 +570,28 @@ def brief(error: ErrorInfo | None) -> str:
 def _text(error: BaseException) -> str:
     try:
         text = str(error)
-    except BaseException as unprintable:  # the user's own class, so anything may happen
-        text = f"<its text raised {type(unprintable).__name__}>"
+    except BaseException as unprintable:  # A user-defined `__str__` can raise anything.
+        text = f"<str() raised {type(unprintable).__name__}>"
     return _escape_surrogates(text[:MESSAGE_LIMIT])
 
 
 def _traceback(error: BaseException) -> str | None:
     try:
-        import traceback  # here, so that worker processes start without it
+        import traceback  # Imported lazily to speed up worker process startup.
 
         frames = _user_frames(error.__traceback__) or error.__traceback__
         return _escape_surrogates("".join(traceback.format_exception(type(error), error, frames))[-TRACEBACK_LIMIT:])
-    except BaseException:  # out of memory, or a `__cause__` that is a trap: the failure itself still counts
+    except BaseException:  # Out of memory, or a broken `__cause__`. Report the failure without a traceback.
         return None
 
 
 def _user_frames(frames: TracebackType | None) -> TracebackType | None:
-    # By the package, because a worker process runs as `__main__`.
+    # Check `__package__` rather than `__name__`, because a worker process runs as `__main__`.
     while frames is not None and str(frames.tb_frame.f_globals.get("__package__")).startswith("fogactors"):
         frames = frames.tb_next
     return frames
 
 
 def _escape_surrogates(text: str) -> str:
-    """Lone surrogates, as in file names that are no UTF-8, cannot be encoded."""
+    """Escape lone surrogates, which cannot be encoded. They occur in file names that are not valid UTF-8."""
     return text.encode("utf-8", "backslashreplace").decode()

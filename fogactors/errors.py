@@ -1,8 +1,8 @@
-"""Every error that fogactors raises, as one tree.
+"""The fogactors exception hierarchy.
 
-The docstring of a class is its default message (the idea is procrastinate's). A message is one line that says what
-happened, to which thing, and what to do. `Stop`, `Retry` and `Skip` are control flow, not errors, and live with
-the code that understands them.
+As in procrastinate, the first line of a class's docstring is its default message. An error message is a single line
+that states what failed and how to fix it. `Stop`, `Retry` and `Skip` are control flow rather than errors, so they are
+defined alongside the code that handles them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 ErrorCode = Literal[
     "deadlock",  # The call would block the event loop or the handler that it waits for.
     "dropped",  # A full mailbox discarded a message that it had accepted.
-    "duplicate",  # It is already registered, open or running.
+    "duplicate",  # The object is already registered, open or running.
     "expired",  # The dead letter has exceeded the stream's retention.
     "in_use",  # Another process uses the data directory.
     "invalid_name",  # The name, type or pattern is malformed.
@@ -28,7 +28,13 @@ ErrorCode = Literal[
 
 
 class FogError(Exception):
-    """Something went wrong in fogactors.
+    """An error occurred in fogactors.
+
+    This is the base class of all fogactors errors.
+
+    Args:
+        message: The error message. Defaults to the first line of the class's docstring.
+        code: The value of the `code` attribute.
 
     Attributes:
         code: A stable identifier of the cause, if the error's type covers several causes; otherwise `None`.
@@ -43,11 +49,13 @@ class FogError(Exception):
 
 
 class ConfigError(FogError):
-    """The configuration is wrong. The command ends with exit code 2.
+    """The configuration is invalid.
+
+    The `fogactors` command exits with code 2 on this error.
 
     Attributes:
         key: The dotted name of the invalid setting, if known.
-        source: The file or environment variable that contains the error, if known. It starts the message.
+        source: The file or environment variable that contains the error, if known. It is prefixed to the message.
     """
 
     def __init__(
@@ -58,50 +66,62 @@ class ConfigError(FogError):
 
 
 class SpecError(ConfigError):
-    """A child specification is invalid. Raised before anything starts."""
+    """A child specification is invalid, so nothing was started."""
 
 
 # -- actors
 
 
 class ActorError(FogError):
-    """An actor could not do what was asked of it."""
+    """An actor could not complete a request."""
 
 
 class ActorDead(ActorError):
-    """The actor is not running, so it cannot answer."""
+    """The actor is not running."""
 
 
 class AskTimeout(ActorError):
-    """The actor did not answer in time."""
+    """The actor did not reply before the timeout."""
 
 
 class MailboxFull(ActorError):
-    """The mailbox is full and its overflow policy is to refuse."""
+    """The actor's mailbox is full, so the message was rejected or dropped."""
 
 
 class NoSuchChild(ActorError):
-    """The supervisor has no such child (any more)."""
+    """The supervisor has no child with this ID."""
 
 
 class StartFailed(ActorError):
-    """A child did not come up; the cause is chained."""
+    """An actor failed to start.
+
+    The original error, if any, is available as `__cause__`.
+    """
 
 
 class RestartIntensityExceeded(ActorError):
-    """A supervisor gave up: its children failed more often than its restart intensity allows."""
+    """A supervisor failed because its children exceeded the restart limit."""
 
 
 class ChildStuckError(ActorError):
-    """A child did not end after it was cancelled, so its place cannot be taken by another."""
+    """A child did not exit after it was cancelled, so it cannot be replaced."""
 
 
 class StrayCancellation(ActorError):
-    """The code was cancelled from inside, by a library or by the end of the event loop. Its traceback says where."""
+    """The code was cancelled unexpectedly, by a library or by event loop shutdown.
+
+    The traceback shows where the cancellation was raised.
+    """
 
 
 class RemoteError(FogError):
-    """A failure that happened at the other end: its type's name and its text, as data."""
+    """An exception was raised in another actor or process.
+
+    Attributes:
+        type: The class name of the original exception.
+        detail: The message of the original exception.
+        traceback: The formatted remote traceback, or `None` if it is not available.
+    """
 
     def __init__(self, type: str, detail: str, *, traceback: str | None = None) -> None:  # noqa: A002
         super().__init__(f"{type}: {detail}" if detail else type)
@@ -109,14 +129,18 @@ class RemoteError(FogError):
         self.detail = detail
         self.traceback = traceback
         if traceback:
-            self.add_note(f"The traceback at the other end:\n{traceback.rstrip()}")
+            self.add_note(f"Remote traceback:\n{traceback.rstrip()}")
 
 
 # -- the bus
 
 
 class BusError(FogError):
-    """A message could not be handed to the broker. `unsent` is the message, so that nothing is lost by the error."""
+    """A broker operation failed.
+
+    Attributes:
+        unsent: The message that could not be published, if any, so that the caller can retry or save it.
+    """
 
     def __init__(self, message: str | None = None, *, unsent: Any = None) -> None:
         super().__init__(message)
@@ -124,7 +148,11 @@ class BusError(FogError):
 
 
 class BusUnavailable(BusError):
-    """The broker cannot be reached, or did not confirm in time. `sent`: the message may have arrived all the same."""
+    """The broker is unreachable or did not confirm the message in time.
+
+    Attributes:
+        sent: Whether the message was already sent. If true, the broker may have received it despite the error.
+    """
 
     def __init__(self, message: str | None = None, *, unsent: Any = None, sent: bool = False) -> None:
         super().__init__(message, unsent=unsent)
@@ -132,15 +160,18 @@ class BusUnavailable(BusError):
 
 
 class Unroutable(BusError):
-    """No queue takes a message with this exchange and routing key."""
+    """No queue is bound to the message's exchange and routing key."""
 
 
 class QueueFull(BusError):
-    """The broker refused the message: the queue is full or unavailable (a nack names no cause)."""
+    """The broker rejected the message because the queue is full or unavailable.
+
+    The broker's nack does not distinguish between these two causes.
+    """
 
 
 class MessageTooLarge(BusError):
-    """The message's body is over the limit; publish a reference to the data instead."""
+    """The message body exceeds the size limit; publish a reference to the data instead."""
 
 
 class QueueMissing(BusError):
@@ -148,80 +179,84 @@ class QueueMissing(BusError):
 
 
 class StoppedAtBoot(FogError):
-    """Stopped while it was waiting for the broker."""
+    """The process was stopped while waiting for the broker."""
 
 
 class TopologyMismatch(BusError):
-    """A queue or exchange exists with other arguments than the topology says."""
+    """A queue or exchange already exists with arguments that differ from the topology."""
 
 
 class AccessRefused(BusError):
-    """The broker refuses these credentials, this virtual host or this operation."""
+    """The broker rejected the credentials or denied access to the virtual host or operation."""
 
 
-# -- coordination
+# -- the store
 
 
 class StoreError(FogError):
-    """Coordination failed."""
+    """A store operation failed."""
 
 
 class StoreUnavailable(StoreError):
-    """The store cannot be reached or takes no writes."""
+    """The store is unreachable or is not accepting writes."""
 
 
 class StoreRejected(StoreError, ConfigError):
-    """The store refuses these credentials or this operation."""
+    """The store rejected the credentials or denied the operation."""
 
 
 class LeaseLost(StoreError):
-    """The lease is held by another, or it has run out."""
+    """The lease has expired or is held by another owner."""
 
 
 # -- the wire
 
 
 class WireError(FogError):
-    """These bytes are not the message that they should be."""
+    """A message could not be encoded or decoded."""
 
 
 # -- tasks
 
 
 class TaskError(FogError):
-    """Something about a task is wrong."""
+    """A task could not be defined, submitted or completed."""
 
 
 class TaskDefinitionError(TaskError, ConfigError):
-    """The function cannot be a task."""
+    """The function cannot be used as a task."""
 
 
 class FlowDefinitionError(TaskDefinitionError):
-    """These steps cannot be a flow."""
+    """The steps do not form a valid flow."""
 
 
 class UnknownTask(TaskError):
-    """No task of this name is registered; name its module with --import or in [tasks] modules."""
+    """No task is registered under this name; specify its module with --import or in [tasks] modules."""
 
 
 class TaskArgumentError(TaskError):
-    """The arguments do not fit the task's signature."""
+    """The arguments do not match the task's signature."""
 
 
 class TaskResultError(TaskError):
-    """The task succeeded, but its value could not be stored; do not submit it again."""
+    """The task succeeded, but its return value could not be stored; do not submit it again."""
 
 
 class NoTierFits(TaskError):
-    """No tier is large enough for what the task needs."""
+    """No tier meets the task's resource requirements."""
 
 
 class ResultTimeout(TaskError):
-    """The result was not there in time; the task may still run."""
+    """Timed out waiting for the result; the task may still run."""
 
 
 class PartiallySubmitted(TaskError):
-    """Some of many tasks were not submitted. `handles`: of those that were."""
+    """Only some of the tasks in a batch were submitted.
+
+    Attributes:
+        handles: The handles of the tasks that were submitted.
+    """
 
     def __init__(self, message: str | None = None, handles: Sequence[Any] = ()) -> None:
         super().__init__(message)
@@ -229,11 +264,15 @@ class PartiallySubmitted(TaskError):
 
 
 class SubmitterClosed(TaskError):
-    """Whoever waited for a result was closed meanwhile; the task goes on, so ask for it again by its id."""
+    """The submitter was closed while waiting for a result; the task continues, so look up its result by ID."""
 
 
 class TaskFailed(TaskError, RemoteError):
-    """The task raised, and its attempts are used up."""
+    """The task raised an exception and has no attempts left.
+
+    Attributes:
+        task_id: The ID of the failed task.
+    """
 
     def __init__(self, type: str, detail: str, *, task_id: str = "", traceback: str | None = None) -> None:  # noqa: A002
         RemoteError.__init__(self, type, detail, traceback=traceback)
@@ -241,7 +280,7 @@ class TaskFailed(TaskError, RemoteError):
 
 
 class TaskCancelled(TaskError):
-    """The task was cancelled before it ended."""
+    """The task was cancelled before it finished."""
 
 
 class TaskExpired(TaskError):
@@ -249,7 +288,7 @@ class TaskExpired(TaskError):
 
 
 class WorkerLost(TaskError):
-    """The task took its worker down with it too often, so it was given up."""
+    """The task failed permanently because its worker crashed too many times while running it."""
 
 
 class TimeLimitExceeded(TaskError):
@@ -257,11 +296,11 @@ class TimeLimitExceeded(TaskError):
 
 
 class MemoryLimitExceeded(TaskError):
-    """The task took more memory than it may."""
+    """The task exceeded its memory limit."""
 
 
 class ChildCrashed(TaskError):
-    """A worker process died in the middle of a task."""
+    """A worker process crashed while running a task."""
 
 
 class ScheduleError(ConfigError):
@@ -269,25 +308,25 @@ class ScheduleError(ConfigError):
 
 
 class DeadLetterMissing(FogError):
-    """There is no dead letter of this id, or its time in the stream is over."""
+    """No dead letter has this ID, or it has exceeded the stream's retention period."""
 
 
 # -- calls
 
 
 class NoSuchService(FogError):
-    """Nobody serves calls of this name."""
+    """No server is handling calls to this service."""
 
 
 class CallTimeout(FogError):
-    """The call was not answered in time; it may still have been carried out."""
+    """The call timed out without a reply; it may still have been executed."""
 
 
 class CallLost(BusUnavailable):
-    """The way for the answer was lost in mid call; it may have been carried out, or may still be."""
+    """The reply channel was lost during the call; the call may have been executed or may still run."""
 
 
-# -- what a program's exit code says about them
+# -- exit codes
 
 _CODES: Final[tuple[tuple[type[BaseException], int], ...]] = (
     (StoppedAtBoot, 0),
@@ -304,14 +343,30 @@ _CODES: Final[tuple[tuple[type[BaseException], int], ...]] = (
 
 
 def exit_code(error: BaseException) -> int:
-    """By the error, or by what caused it: a child that did not come up is as bad as its reason. The codes' meanings are
-    in `fogactors.runtime.boot`; 1 is any other error."""
+    """Return the process exit code for an error.
+
+    Chained causes and the members of exception groups are also considered, so a child that failed to start yields the
+    code of the underlying error.
+
+    Args:
+        error: The error that stopped the process.
+
+    Returns:
+        One of the codes listed in `fogactors.runtime.boot`, or 1 if the error has no specific code.
+    """
     seen = [link for leaf in leaves(error) for link in _chain(leaf)]
     return next((code for kind, code in _CODES if any(isinstance(each, kind) for each in seen)), 1)
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """The errors in an `ExceptionGroup`, however deep; the error itself if it is none."""
+    """Flatten a possibly nested exception group.
+
+    Args:
+        error: An exception or exception group.
+
+    Returns:
+        The individual exceptions in the group, or `[error]` if it is not a group.
+    """
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         return [leaf for each in group.exceptions for leaf in leaves(each)]

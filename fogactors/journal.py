@@ -1,8 +1,9 @@
-"""The file in which `fogactors up` keeps what must survive its end: messages, results, claims and history.
+"""The SQLite database in which `fogactors up` persists messages, results, idempotency claims and history.
 
-SQLite in WAL mode, written by one thread. All changes of one turn of the event loop are one transaction, and those that
-come while it writes are the next one, so many messages cost hardly more than one (a group commit). After a crash the
-file has every transaction or none of it. The same thread reads the messages of long queues, which are only here.
+The database uses WAL mode and has a single writer thread. All changes from one event loop iteration are committed in
+one transaction, and changes that arrive during a commit are batched into the next (group commit), so writing many
+messages costs little more than writing one. Each transaction is atomic across a crash. The writer thread also reads
+back the messages of long queues, which are not kept in memory.
 """
 
 from __future__ import annotations
@@ -36,16 +37,16 @@ NAME: Final = "fogactors.db"
 VERSION: Final = 3
 """Version 2 added message priorities. Version 3 saves the store as Redis keys; see `store.embedded.upgrade`."""
 RETRY_S: Final = 1.0
-"""The wait before a failed transaction is repeated."""
+"""Seconds to wait before retrying a failed transaction."""
 CLOSE_S: Final = 10.0
-"""Time for the last transactions at the end."""
+"""Seconds allowed for the final transactions at shutdown."""
 FREED_PAGES: Final = 200
-"""Pages to give back to the file system at a time, while there is nothing else to do."""
+"""The number of pages returned to the file system at a time while the journal is idle."""
 READ_BYTES: Final = 4 * 1024 * 1024
-"""How much one request reads: messages until their sizes reach this."""
+"""The size limit of a read request, which stops once its messages total this many bytes."""
 
 DEFAULT_PRIORITY: Final = 4
-"""The priority of a message that states none."""
+"""The priority of a message that does not specify one."""
 
 _SCHEMA: Final = f"""
 PRAGMA auto_vacuum = INCREMENTAL;
@@ -62,7 +63,7 @@ CREATE TABLE entries (
 COMMIT;
 """
 _HISTORY: Final = "CREATE TABLE IF NOT EXISTS history (position INTEGER PRIMARY KEY, chunk BLOB NOT NULL)"
-"""A table of its own, because large values would slow down `entries`. Older versions ignore it."""
+"""History uses a separate table because large values would slow down `entries`. Older versions ignore it."""
 _MESSAGE: Final = (
     "SELECT id, queue, seq, expires, record, priority, returns FROM messages LEFT JOIN delivered USING (id)"
 )
@@ -70,8 +71,12 @@ _MESSAGE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class SavedMessage:
-    """A message as it was saved. `expires`: Unix time. `returns`: `None` if it was never delivered, otherwise how often
-    it came back."""
+    """A message in the journal.
+
+    Attributes:
+        expires: The expiration as a Unix timestamp, or `None` if the message does not expire.
+        returns: The number of times the message was requeued, or `None` if it was never delivered.
+    """
 
     id: int
     queue: str
@@ -83,12 +88,12 @@ class SavedMessage:
 
 
 ReadCallback = Callable[[int, Sequence[SavedMessage]], None]
-"""Gets the messages that were read, and the last id that was looked for."""
+"""A callback that receives the last ID that was looked up and the messages that were found."""
 
 
 @dataclass(slots=True)
 class _Changes:
-    """The changes of one turn of the event loop."""
+    """The changes from one event loop iteration."""
 
     saved: asyncio.Future[str]
     added: list[tuple[int, str, int, float | None, bytes, int]] = field(default_factory=list[Any])
@@ -102,24 +107,25 @@ class _Changes:
 
 @dataclass(slots=True)
 class _Read:
-    """A request for messages."""
+    """A request to read messages."""
 
     ids: Sequence[int]
     found: ReadCallback
 
 
 class Journal:
-    """The journal of one process. Its methods are for the event loop, and do not block.
+    """The journal of one process. Call its methods from the event loop; they do not block unless noted.
 
     Attributes:
-        needs_upgrade: whether the store entries have the format of an earlier version.
-        waiting: the ids of the saved messages that were not delivered, in the order of their arrival, by queue and
-            priority. For one reader, which empties it.
-        returned: the messages that were delivered and not settled. For the same reader.
-        last_id: the largest id of a message.
-        entries: the same for other things: value and expiry (Unix time) by kind and key.
-        set_aside: a damaged file that was found at the start, and renamed.
-        last_error: why the last transaction failed; empty if it did not. It is repeated until it works.
+        needs_upgrade: Whether the store entries use the format of an earlier version.
+        waiting: The IDs of the undelivered messages found at startup, in arrival order, keyed by queue and priority.
+            A single reader consumes and clears this mapping.
+        returned: The messages that were delivered but not settled. The same reader consumes them.
+        last_id: The highest message ID.
+        entries: The other entries found at startup, as (Unix expiration time, value) pairs keyed by kind and key.
+        set_aside: The new path of a corrupt database that was renamed at startup, if any.
+        last_error: The error of the last transaction, or an empty string. A failed transaction is retried until it
+            succeeds.
     """
 
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
@@ -142,15 +148,15 @@ class Journal:
     @classmethod
     @asynccontextmanager
     async def open(cls, folder: Path, *, sync: Literal["full", "normal"] = "full") -> AsyncGenerator[Journal]:
-        """Read the journal in a folder, or begin one.
+        """Open the journal in a data directory, creating it if necessary.
 
         Args:
-            folder: is created if it does not exist. Only one process can have it.
-            sync: `full`: what is saved survives a power cut. `normal`: it survives a crash of the process, and a power
-                cut may take the last moments.
+            folder: The data directory, which is created if it does not exist. Only one process can use it at a time.
+            sync: With `full`, saved changes survive a power failure. With `normal`, they survive a process crash, but
+                a power failure may lose the most recent ones.
 
         Raises:
-            ConfigError: another process has the folder, it cannot be written, or a newer version wrote it.
+            ConfigError: The directory is in use, is not writable, or was written by a newer version.
         """
         path = folder / NAME
         with closing(_lock(folder)):
@@ -200,26 +206,26 @@ class Journal:
             self._inbox.put(changes)
 
     def add(self, message: SavedMessage) -> None:
-        """Save a message, whose id is larger than all before it."""
+        """Save a message. Its ID must be higher than all previous IDs."""
         each = message
         self._now().added.append((each.id, each.queue, each.seq, each.expires, each.record, each.priority))
 
     def mark_delivered(self, id: int, returns: int) -> None:  # noqa: A002
-        """Note that a message was delivered, and how often it had come back before."""
+        """Record that a message was delivered, and how many times it had been requeued."""
         self._now().delivered[id] = returns
 
     def remove(self, id: int) -> None:  # noqa: A002
         self._now().removed.append(id)
 
     def remove_queue(self, queue: str, last: int) -> None:
-        """Remove the messages of a queue up to an id."""
+        """Remove a queue's messages with IDs up to and including `last`."""
         self._now().emptied.append((queue, last))
 
     def put(self, kind: str, key: str, value: bytes, expires: float | None = None) -> None:
-        """Save an entry, instead of an earlier one with the same key. `expires`: Unix time.
+        """Save an entry, replacing any entry with the same key. `expires` is a Unix timestamp.
 
         Raises:
-            UnicodeEncodeError: the key has half a surrogate pair, as the name of a file may. The file takes none.
+            UnicodeEncodeError: The key contains a lone surrogate, as file names can. SQLite cannot store such keys.
         """
         key.encode()
         self._now().entries[kind, key] = (expires, value)
@@ -233,32 +239,31 @@ class Journal:
         self.needs_upgrade = False
 
     async def saved(self) -> str:
-        """Wait until all changes until now are saved, or could not be. Return the error then, otherwise an empty
-        text."""
+        """Wait for all changes so far to be committed. Return the error message, or an empty string on success."""
         waits = self._last if self._changes is None else self._changes.saved
         return self.last_error if waits.done() else await asyncio.shield(waits)
 
     def on_saved(self, callback: Any) -> None:
-        """Call a function with the same text, when all changes until now are saved or could not be."""
+        """Call `callback` with the result of `saved` once all changes so far are committed or have failed."""
         waits = self._last if self._changes is None else self._changes.saved
-        if waits.done():  # perhaps with an error that has passed
+        if waits.done():  # The future may hold an error that has since been resolved.
             self._loop.call_soon(callback, self.last_error)
         else:
             waits.add_done_callback(lambda future: callback(future.result()))
 
-    # -- messages that are only here
+    # -- messages that are not kept in memory
 
     def read(self, ids: Sequence[int], found: ReadCallback) -> None:
-        """Read messages, and call a function with the first of them, as many as `READ_BYTES` allows."""
-        # In the next turn: the latest of them may be among the changes of this one, which go together.
+        """Read messages in order, up to `READ_BYTES` in total, and pass them to `found`."""
+        # Defer to the next iteration, because the newest messages may be in changes that are not yet submitted.
         self._loop.call_soon(self._inbox.put, _Read(ids, found))
 
     def read_now(self, ids: Sequence[int]) -> list[SavedMessage]:
-        """Return messages while the program starts, when it does not matter that this blocks."""
+        """Read messages synchronously. This blocks, so use it only at startup."""
         rows = (self._connection.execute(f"{_MESSAGE} WHERE id = ?", (id_,)).fetchone() for id_ in ids)
         return [SavedMessage(*row) for row in rows]
 
-    # -- the history of tasks, which is only here
+    # -- task history, which is not kept in memory
 
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
         """Save a chunk of the history; `None` deletes it."""
@@ -275,7 +280,7 @@ class Journal:
     # -- the thread
 
     def _work(self) -> None:
-        """Write changes and read messages, until `None` is handed over and all is written."""
+        """Write changes and read messages until `None` is received and all changes are committed."""
         changes: list[_Changes] = []
         reads: list[_Read] = []
         deadline = math.inf
@@ -290,12 +295,12 @@ class Journal:
             error = ""
             try:
                 self._commit(changes)
-            except Exception as failed:  # what is no fault of the disk must be told, too, and not end the thread
+            except Exception as failed:  # Report every error, not only disk errors, and keep the thread alive.
                 error = f"the journal cannot be written: {failed}"
             self._notify(changes, error)
             if not error:
                 changes = []
-            try:  # also when nothing can be written: what is here can still be delivered
+            try:  # Serve reads even if writes fail, so that existing messages can still be delivered.
                 self._serve_reads(reads, {row[0]: SavedMessage(*row) for each in changes for row in each.added})
             except Exception as failed:
                 self._notify([], f"the journal cannot be read: {failed}")
@@ -305,21 +310,21 @@ class Journal:
                 self._vacuum()
 
     def _vacuum(self) -> None:
-        """Give unused space back, until there is something else to do."""
+        """Return unused pages to the file system until new work arrives."""
 
         def free_pages() -> int:
             return self._connection.execute("PRAGMA freelist_count").fetchone()[0]
 
-        with suppress(sqlite3.Error):  # a full disk, perhaps
+        with suppress(sqlite3.Error):  # The disk may be full.
             before = free_pages()
-            while self._inbox.empty() and free_pages() > FREED_PAGES:  # the next messages use the rest
-                # A script, because `execute` frees only one page.
+            while self._inbox.empty() and free_pages() > FREED_PAGES:  # New messages reuse the remaining pages.
+                # Use `executescript`, because `execute` frees only one page.
                 self._connection.executescript(f"PRAGMA incremental_vacuum({FREED_PAGES})")
             if free_pages() < before:
-                self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # only this shortens the file
+                self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # This truncates the file.
 
     def _next(self, wait_s: float | None) -> list[_Changes | _Read | None]:
-        """Return what was handed over. Wait for it, at most `wait_s` seconds."""
+        """Return all queued requests, waiting up to `wait_s` seconds for the first one."""
         handed: list[_Changes | _Read | None] = []
         with suppress(Empty):
             handed.append(self._inbox.get(timeout=wait_s))
@@ -333,17 +338,17 @@ class Journal:
             for last in read.ids:
                 row = self._connection.execute(f"{_MESSAGE} WHERE id = ?", (last,)).fetchone()
                 message = SavedMessage(*row) if row is not None else unsaved.get(last)
-                if message is not None:  # otherwise it was removed meanwhile
+                if message is not None:  # Otherwise it was removed after the request was made.
                     found.append(message)
                     size += len(message.record)
                 if size >= READ_BYTES:
                     break
-            with suppress(RuntimeError):  # the loop has ended
+            with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(read.found, last, found)
             del reads[0]
 
     def _commit(self, all_changes: list[_Changes]) -> None:
-        """Write the changes of several turns as one transaction."""
+        """Write the changes from several event loop iterations in one transaction."""
         if not all_changes:
             return
         removed = {id_ for changes in all_changes for id_ in changes.removed}
@@ -381,21 +386,21 @@ class Journal:
                 if not changes.saved.done():
                     changes.saved.set_result(error)
 
-        with suppress(RuntimeError):  # the loop has ended
+        with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(notify)
 
 
 def copy(folder: Path, target: Path) -> int:
-    """Copy the journal of a folder into another one, also while a process writes it. Return its size in bytes.
+    """Copy the journal to another directory, even while it is in use, and return its size in bytes.
 
     Raises:
-        ConfigError: there is no journal, there is one at the target, or the target cannot be written.
+        ConfigError: The source has no journal, or the target already has one or is not writable.
     """
     source, copied = folder / NAME, target / NAME
     if not source.is_file():
-        raise ConfigError(f"{folder} has no journal of `fogactors up --data`")
+        raise ConfigError(f"{folder} has no journal; specify a directory used by `fogactors up --data`")
     if copied.exists():
-        raise ConfigError(f"{target} has a journal already; name a new folder", code="duplicate")
+        raise ConfigError(f"{target} already contains a journal; specify a new directory", code="duplicate")
     try:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
@@ -408,13 +413,13 @@ def copy(folder: Path, target: Path) -> int:
 
 
 def lock(file: IO[Any], *, shared: bool = False) -> bool:
-    """Lock a file until it is closed. Return false if another one has it.
+    """Lock a file until it is closed. Return `False` if it is already locked.
 
     Raises:
-        ConfigError: this system has no such locks.
+        ConfigError: The platform does not support file locks.
     """
     if fcntl is None:
-        raise ConfigError("this system has no locks for files, which this needs; use Linux or macOS")
+        raise ConfigError("file locking is required but not supported on this platform; use Linux or macOS")
     try:
         fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -423,16 +428,16 @@ def lock(file: IO[Any], *, shared: bool = False) -> bool:
 
 
 def _lock(folder: Path) -> Any:
-    """Take the folder for this process."""
+    """Lock the data directory."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         file = os.fdopen(os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600), "r+")
     except OSError as error:
         raise ConfigError(f"{folder} cannot be used for data: {error.strerror}") from error
     if not lock(file):
-        owner = file.read() or "another one"
+        owner = file.read() or "(unknown)"
         file.close()
-        raise ConfigError(f"{folder} is in use by process {owner}; stop that, or name another folder", code="in_use")
+        raise ConfigError(f"{folder} is in use by process {owner}; stop it or use another directory", code="in_use")
     file.truncate(0)
     file.write(str(os.getpid()))
     file.flush()
@@ -440,11 +445,11 @@ def _lock(folder: Path) -> Any:
 
 
 def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
-    """Open the file, or begin one. One that is damaged is renamed; its new path is returned."""
+    """Open or create the database. If it is corrupt, rename it, create a new one, and return the renamed path too."""
     try:
         return _connect(path, sync), None
     except sqlite3.DatabaseError as error:
-        if isinstance(error, sqlite3.OperationalError):  # the disk, not the file
+        if isinstance(error, sqlite3.OperationalError):  # This indicates a disk error rather than a corrupt file.
             raise ConfigError(f"{path} cannot be opened: {error}") from error
     aside = path.with_name(f"{path.name}.damaged-{time.strftime('%Y%m%dT%H%M%S')}")
     for end in ("", "-wal", "-shm"):
@@ -454,12 +459,12 @@ def _open(path: Path, sync: str) -> tuple[sqlite3.Connection, Path | None]:
 
 
 def _connect(path: Path, sync: str) -> sqlite3.Connection:
-    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # it has arguments and results
+    os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # Task arguments and results may be sensitive.
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
         version = connection.execute("PRAGMA user_version").fetchone()[0]
         if version > VERSION:
-            raise ConfigError(f"{path} was written by a newer version of fogactors; install that one")
+            raise ConfigError(f"{path} was written by a newer version of fogactors; upgrade fogactors")
         if version == 0:
             connection.executescript(_SCHEMA)
         elif version == 1:
@@ -478,7 +483,7 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
 
 
 def _add_priorities(connection: sqlite3.Connection) -> None:
-    """Bring a file of version 1 to version 2, which has a column for the priority."""
+    """Migrate a database from version 1 to version 2, which adds the priority column."""
     connection.execute("BEGIN")
     connection.execute(f"ALTER TABLE messages ADD COLUMN priority INTEGER NOT NULL DEFAULT {DEFAULT_PRIORITY}")
     for id_, record in connection.execute("SELECT id, record FROM messages").fetchall():

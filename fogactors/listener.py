@@ -2,7 +2,7 @@
 
 A connection is *pending* until its protocol reports a login. Rejecting new connections at the limit would let idle ones
 lock everyone out, and always evicting old ones would break a burst of legitimate clients. So new connections wait in
-the kernel's backlog, where they need no descriptor, until a pending one logs in or outlasts its grace period.
+the kernel's backlog, where they use no file descriptor, until a pending one logs in or exceeds its grace period.
 """
 
 from __future__ import annotations
@@ -33,35 +33,38 @@ ACCEPT_BATCH: Final = 16
 ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
 """A factory for a connection's protocol. The protocol invokes the given callback once its client has logged in."""
 Alternatives = Mapping[bytes, ProtocolFactory]
-"""Further protocols on the same port, by the first byte that their clients send."""
+"""Additional protocols on the same port, keyed by the first byte that their clients send."""
 
 
 def bind(host: str, port: int) -> socket.socket:
     """Return a listening socket. Port 0 selects a free port.
 
     Raises:
-        OSError: the address is in use or not available.
+        OSError: The address is in use or not available.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     return socket.create_server((host, port), family=family, backlog=socket.SOMAXCONN)
 
 
 def _pending_limit(wanted: int) -> int:
-    """Return `wanted`, or an eighth of the descriptors if that is less: a process has up to four listeners."""
+    """Cap `wanted` at an eighth of the file descriptor limit, because a process has up to four listeners."""
     descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
     return min(wanted, descriptors // 8) if descriptors > 0 else wanted
 
 
 class Listener:
-    """An accept loop. `pending` maps connections to the time and the wait count at their arrival, oldest first.
+    """An accept loop that limits unauthenticated connections.
 
     Args:
-        factory: creates the protocol of each connection.
-        max_bytes: the maximum number of bytes that a protocol receives before the login. Further input is deferred.
-        ssl: enables TLS.
-        alternatives: the protocols that replace the default one, depending on a connection's first byte.
-        max_pending: the maximum number of unauthenticated connections.
-        timings: the login timeout and grace period.
+        factory: Creates the protocol for each connection.
+        max_bytes: The maximum number of bytes that a protocol receives before the login. Further input is deferred.
+        ssl: The TLS context, or `None` for plain TCP.
+        alternatives: The protocols that replace the default one, depending on a connection's first byte.
+        max_pending: The maximum number of unauthenticated connections.
+        timings: Provides the login timeout and grace period.
+
+    Attributes:
+        pending: The unauthenticated connections, oldest first, each with the time and wait count when it was accepted.
     """
 
     def __init__(
@@ -91,7 +94,7 @@ class Listener:
         """Accept connections while the block runs, then abort the pending ones.
 
         Args:
-            sock: a listening socket. The caller closes it, and also the authenticated connections.
+            sock: A listening socket. The caller must close it and the authenticated connections.
         """
         task = asyncio.create_task(self._run(sock))  # A task group would wrap the exceptions of the block.
         try:

@@ -1,15 +1,15 @@
-"""Every message that crosses a process, and nothing else.
+"""Definitions of all messages that are exchanged between processes.
 
-The rules, which the golden tests freeze:
+The golden tests enforce these rules:
 
-* The body carries the whole envelope; AMQP properties only repeat what the broker or a tool needs.
-* Each message names its schema as `name/version` in `schema`, always written, even when nothing else is.
-* Fields with their default value are left out, so a body is short and readable in the broker's own UI.
-* Unknown fields are ignored and new fields have defaults: a reader of version 1 reads version 2, and the reverse.
-* Times are RFC 3339 in UTC; durations are seconds. `args`, `value` and `data` are raw JSON, decoded once, by their
-  user.
-* What can be read can be written again, stored and counted with: a field whose value is out of its range (`Text`,
-  `Count`, `AttemptCount`, `Number`, `Seconds`, `UTC`) makes the message malformed.
+* The body contains the whole envelope. AMQP properties only duplicate fields that the broker or a tool needs.
+* Every message has a `schema` field of the form `name/version`, which is always encoded.
+* Fields with default values are omitted, so bodies are short and readable in the broker's management UI.
+* Unknown fields are ignored and new fields have defaults, so versions are forward and backward compatible.
+* Times are RFC 3339 in UTC, and durations are in seconds. `args`, `value` and `data` are raw JSON, which is decoded
+  only once, by the code that uses it.
+* Any message that decodes can safely be re-encoded, stored and used in arithmetic. A message is malformed if a field is
+  outside the range of its type (`Text`, `Count`, `AttemptCount`, `Number`, `Seconds` or `UTC`).
 """
 
 from __future__ import annotations
@@ -21,66 +21,66 @@ import msgspec
 from msgspec import Meta, Raw, Struct, field
 
 UTC = Annotated[datetime, Meta(tz=True)]
-"""A time with its offset; written in UTC. One that lies outside of the years 1 to 9999 in UTC is refused."""
+"""A timezone-aware time, encoded in UTC. Times outside the years 1 to 9999 in UTC are rejected."""
 
 Text = Annotated[str, Meta(max_length=1000)]
-"""A name or an id. Its length is bounded (in characters), because it goes into keys, log lines and dead letters: one of
-a megabyte would make a dead letter that no queue takes."""
+"""A name or ID. Its length in characters is limited because it appears in keys, log lines and dead letters. For
+example, a 1 MB name would create a dead letter that is too large to publish."""
 
 DeadLetterId = Annotated[str, Meta(max_length=1300)]
-"""The id of a message, or for an event its id with the queue of its group behind."""
+"""A message ID. For an event, the queue name of its subscriber group is appended."""
 
 Count = Annotated[int, Meta(ge=0, le=2**53)]
-"""A whole number that a double holds exactly: Redis and other languages count with those."""
+"""An integer that a double represents exactly, since Redis scripts and some other languages use doubles."""
 
 AttemptCount = Annotated[int, Meta(ge=0, le=1_000_000_000)]
-"""How often something was tried, published or replayed. Sums of them are still a `Count`."""
+"""A number of attempts, publishes or replays. The limit ensures that sums of these values fit in a `Count`."""
 
 Attempt = Annotated[int, Meta(ge=1, le=1_000_000_000)]
-"""The number of a run. The first is 1, so one less is how many there were before."""
+"""An attempt number, starting at 1."""
 
 Number = Annotated[float, Meta(ge=-1e12, le=1e12)]
-"""A finite number. MessagePack can carry NaN, with which every comparison is false."""
+"""A finite number. This excludes NaN, which MessagePack can encode and which makes every comparison false."""
 
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
-"""A duration that a clock can add: up to 31 years."""
+"""A duration that can safely be added to a timestamp: up to 31 years."""
 
 Priority = Literal["high", "normal", "low"]
 PRIORITIES: Final[tuple[Priority, ...]] = ("high", "normal", "low")
-"""In the order in which work is taken."""
+"""The priorities, from highest to lowest."""
 
 TaskState = Literal["succeeded", "failed", "cancelled", "expired", "worker_lost"]
-"""The five ends. Every task reaches exactly one of them, and it is recorded once."""
+"""The five terminal states. Every task reaches exactly one of them, which is recorded once."""
 
 Reason = Literal[
-    "failed",  # raised, and its attempts are used up
-    "time_limit",  # ran too long
-    "memory_limit",  # took too much memory
-    "expired",  # its deadline passed before it started
-    "worker_lost",  # its worker died too often
-    "unknown_task",  # no worker knows the name
-    "bad_arguments",  # the arguments do not fit the signature
-    "malformed",  # the bytes are not the message that they should be
-    "rejected",  # a consumer gave it back for good
-    "unrecorded",  # its result could not be recorded anywhere
+    "failed",  # The task raised an exception and has no attempts left.
+    "time_limit",  # The task exceeded its time limit.
+    "memory_limit",  # The task exceeded its memory limit.
+    "expired",  # The deadline passed before the task started.
+    "worker_lost",  # The task's worker crashed too many times.
+    "unknown_task",  # No worker has a task with this name.
+    "bad_arguments",  # The arguments do not match the signature.
+    "malformed",  # The message could not be decoded.
+    "rejected",  # A consumer rejected the message without requeuing it.
+    "unrecorded",  # The result could not be recorded anywhere.
 ]
 
 
 def _schema(name: str) -> Any:
-    # A factory, because msgspec leaves out a field that holds its plain default, and `schema` must always be written.
+    # Use a factory because msgspec omits fields that equal a plain default, and `schema` must always be encoded.
     return field(default_factory=lambda: name)
 
 
 if TYPE_CHECKING:
     MaybeRaw = Raw | None
 else:
-    # msgspec decodes nothing but null into `Raw | None` (its issue 659). Plain `Raw` keeps a default of None, and
-    # a null that was written (a task that returned None) stays apart from a value that was not.
+    # msgspec decodes only null into `Raw | None` (msgspec issue 659). Plain `Raw` still allows a default of None, and
+    # distinguishes an explicit null (a task that returned None) from a missing value.
     MaybeRaw = Raw
 
 
 class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
-    """A failure as data. `traceback` only where it was asked for."""
+    """A serialized exception. `traceback` is included only when requested."""
 
     type: Text
     message: Annotated[str, Meta(max_length=20_000)] = ""
@@ -88,18 +88,27 @@ class ErrorInfo(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
 
 class TaskMessage(Struct, kw_only=True, omit_defaults=True):
-    """Work to do. `id` is `<submitter>-<n>` (see `fogactors.Submitter`) or whatever a foreign client chose.
+    """A request to run a task.
 
-    `attempt` counts the runs that ended in a failure or are running (first run: 1); `hops` counts republishes;
-    `generation` counts replays from the dead letters; `crashes` counts the workers that died of this attempt, up to its
-    last republish: from there on the store counts anew. `not_before`, `deadline`: points in time by the
-    store's clock. `wait_s`: seconds until it may start, from this publish on, for a reader that does not know the
-    store's time. `unknown_s`: seconds that it has waited in delay queues for an executor that can accept it. `level`:
-    0 to 10, in a queue of a user's own. `time_limit`: seconds of one attempt. `cpu`: cores, `memory_mb`: MiB, both of
-    one attempt; absent means the tier's share. `due`: the due time of a schedule's run.
-    `unique_s`: seconds for which its idempotency key belongs to it; absent means the submitter's setting.
-
-    Only in a step of a flow: `after` is the node before it, and `parameter` the argument that gets that node's result.
+    Attributes:
+        id: The task ID. `fogactors.Submitter` uses `<submitter>-<n>`, and third-party clients choose their own.
+        level: The numeric priority, from 0 to 10, in a user-defined queue.
+        cpu: The CPU cores for one attempt. Defaults to the tier's share.
+        memory_mb: The memory for one attempt, in MiB. Defaults to the tier's share.
+        attempt: The attempt number, starting at 1. It counts the failed runs and the current run.
+        hops: The number of times the task was republished.
+        generation: The number of times the task was replayed from a dead letter.
+        crashes: The number of workers that crashed during this attempt before the last republish. The store counts
+            later crashes.
+        unknown_s: Seconds that the task has waited in delay queues for an executor that can accept it.
+        not_before: The earliest start time, according to the store's clock.
+        wait_s: Seconds from this publish until the task may start, for consumers that do not know the store's time.
+        deadline: The latest start time, according to the store's clock.
+        due: The due time, if a schedule submitted the task.
+        time_limit: The time limit for one attempt, in seconds.
+        unique_s: Seconds for which the task holds its idempotency key. Defaults to the submitter's setting.
+        after: The preceding node, if the task is a step in a flow.
+        parameter: The parameter that receives the preceding node's result.
     """
 
     schema: str = _schema("task/1")
@@ -135,13 +144,13 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):
-    """The end of a task.
+    """The outcome of a task.
 
     Attributes:
-        value: the task's return value, if it succeeded.
-        note: why a task that succeeded has no value.
-        error: the failure of any other task.
-        attempts: how often it ran.
+        value: The task's return value, if it succeeded.
+        note: The reason why a successful task has no value.
+        error: The error, if the task did not succeed.
+        attempts: The number of times the task ran.
     """
 
     schema: str = _schema("result/1")
@@ -165,9 +174,9 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
     """A domain event.
 
     Attributes:
-        event_type: `service.entity.action`; also the routing key.
-        attempt: the number of the next run of the handler, from 1.
-        unknown_s: seconds that it has waited in delay queues for a handler that accepts its data.
+        event_type: A name of the form `service.entity.action`, which is also the routing key.
+        attempt: The number of the handler's next attempt, starting at 1.
+        unknown_s: Seconds that the event has waited in delay queues for a handler that accepts its data.
     """
 
     schema: str = _schema("event/1")
@@ -184,11 +193,12 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):
-    """A message that was given up on, with the reason. A task has one dead letter for each generation.
+    """A message that failed permanently, and the reason. A task has one dead letter per generation.
 
     Attributes:
-        body: the original bytes (base64 in JSON), readable or not.
-        revision: how often an operator has edited it. Of several with one `id` and generation the highest counts.
+        body: The original message body (base64 in JSON), even if it cannot be decoded.
+        revision: The number of times an operator has edited the dead letter. Among records with the same `id` and
+            generation, the highest revision is current.
     """
 
     schema: str = _schema("dead_letter/1")
@@ -215,12 +225,13 @@ DeadLetterState = Literal["parked", "replayed", "purged"]
 
 
 class DeadLetterUpdate(Struct, kw_only=True, omit_defaults=True):
-    """A change of a dead letter's state, as an entry in the stream.
+    """A stream entry that changes the state of a dead letter.
 
     Attributes:
-        id, generation: those of the dead letter.
-        by: a role, or `fogactors dlq`.
-        replayed_as: the generation that its task runs as, if that is not the next one.
+        id: The ID of the dead letter.
+        generation: The generation of the dead letter.
+        by: The role that made the change, or `fogactors dlq`.
+        replayed_as: The generation of the replayed task, if it is not `generation + 1`.
     """
 
     schema: str = _schema("dead_letter_fate/1")
@@ -236,13 +247,14 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     """The heartbeat of a process.
 
     Attributes:
-        at: the time of day by the store's clock.
-        lag_s: the delay of the event loop.
-        clock_skew_s: seconds by which the machine's clock is ahead of the store's; negative: behind.
-        tier: the tiers that it serves, separated by commas. This and the rest: only for processes that run tasks.
-        cpu, memory_mb: what its tasks may use.
-        cpu_used, memory_used_mb: what the `running` tasks have reserved.
-        unknown: names of tasks that wait for another worker, because this one does not know their name or signature.
+        at: The current time, according to the store's clock.
+        lag_s: The event loop lag in seconds.
+        clock_skew_s: Seconds by which the machine's clock is ahead of the store's. Negative if it is behind.
+        tier: The comma-separated tiers that the process serves. Only processes that run tasks set this field and the
+            following ones.
+        cpu, memory_mb: The resources available to tasks.
+        cpu_used, memory_used_mb: The resources reserved by running tasks.
+        unknown: The names of tasks left for another worker because this one does not recognize their name or signature.
     """
 
     schema: str = _schema("beat/1")
@@ -261,16 +273,16 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
 
 
 ClusterCondition = Literal[
-    "node_down",  # a node of the cluster does not run
-    "alarm",  # a node is short of memory or disk, and takes no messages
-    "partition",  # a node does not see another
-    "quorum_critical",  # with this node some queue would lose its majority
-    "quorum_lost",  # most nodes do not run: nothing can be confirmed
+    "node_down",  # A cluster node is not running.
+    "alarm",  # A node is low on memory or disk space and is blocking publishers.
+    "partition",  # One node cannot reach another.
+    "quorum_critical",  # Stopping this node would cause a queue to lose its quorum.
+    "quorum_lost",  # A majority of the nodes are down, so no publish can be confirmed.
 ]
 
 
 class TierLoad(Struct, kw_only=True, omit_defaults=True):
-    """The present load of an executor. Totals are in `QueueTotals`."""
+    """The current load of an executor. Cumulative counts are in `QueueTotals`."""
 
     tier: Text
     cpu: Number
@@ -285,8 +297,8 @@ class Histogram(Struct, kw_only=True, omit_defaults=True):
     """A histogram of durations.
 
     Attributes:
-        counts: one for each bound of the report, and a last one for everything above.
-        sum_s: seconds of all durations.
+        counts: One count for each bucket bound in the report, plus a final count for larger values.
+        sum_s: The sum of all durations, in seconds.
     """
 
     counts: list[Count]
@@ -297,10 +309,10 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     """The tasks of one tier and priority, counted since the process started.
 
     Attributes:
-        requeued: tasks that went back to their queue, without an attempt being counted.
-        crashed: worker processes that crashed while they ran a task.
-        wait: from ready to started.
-        run: of the last attempt.
+        requeued: The number of tasks that were requeued without using an attempt.
+        crashed: The number of worker processes that crashed while running a task.
+        wait: The time from when a task was ready until it started.
+        run: The duration of each task's last attempt.
     """
 
     tier: Text
@@ -315,21 +327,21 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
-    """The counts of a process. All grow from its start on, so a lost report does no harm.
+    """The counters of a process. They are cumulative since startup, so a lost report loses no data.
 
     Attributes:
-        id: the process id.
-        incarnation: distinguishes it from a later process with the same id.
-        seq: the number of the report.
-        store_unavailable: whether the store is unavailable, so that results go to `results.pending`.
-        stopped: whether this is its last report, because it was stopped in order.
-        loop_blocks: how often its event loop was blocked for longer than `[heartbeat] loop_blocked_s`.
-        runs_missed: due times of schedules that had no run because no worker could submit one in time.
-        runs_skipped: those that had none because an earlier run was unfinished.
-        cluster: how many facts of each kind a sentinel sees now.
-        broker_exits: how often the sentinel's broker has ended by itself.
-        queues: the messages that wait in some queues.
-        bounds_s: the bounds of all histograms.
+        id: The process ID.
+        incarnation: A value that distinguishes the process from a later one with the same ID.
+        seq: The sequence number of the report.
+        store_unavailable: Whether the store is unavailable, in which case results go to `results.pending`.
+        stopped: Whether this is the final report of a graceful shutdown.
+        loop_blocks: The number of times the event loop was blocked for longer than `[heartbeat] loop_blocked_s`.
+        runs_missed: The number of scheduled runs that no worker could submit in time.
+        runs_skipped: The number of scheduled runs that were skipped because an earlier run was unfinished.
+        cluster: The number of active cluster conditions of each kind, as seen by a sentinel.
+        broker_exits: The number of times the sentinel's broker exited unexpectedly.
+        queues: The number of ready messages in selected queues.
+        bounds_s: The bucket bounds of all histograms, in seconds.
     """
 
     id: Count
@@ -352,7 +364,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
-    """The report of a process: the load of its node over the last `window_s` seconds, of its tiers, and its counts."""
+    """A metrics report with the node's load over the last `window_s` seconds, tier loads and process counters."""
 
     schema: str = _schema("metrics/1")
     node: Text
@@ -372,7 +384,7 @@ Command = Literal["ping", "drain", "pause", "resume", "cancel", "where", "tree",
 
 
 class Control(Struct, kw_only=True, omit_defaults=True):
-    """A command to every role, or to those that `node` and `role` name."""
+    """A command for all roles, or only for those that match `node` and `role`."""
 
     schema: str = _schema("control/1")
     id: Text
@@ -388,10 +400,10 @@ class ControlReply(Struct, kw_only=True, omit_defaults=True):
     """The reply of a role to a command.
 
     Attributes:
-        id: that of the command.
-        role: the name of the role's tree, such as `tier-executor-light`.
-        data: depends on the command.
-        error: why the command was not carried out.
+        id: The ID of the command.
+        role: The name of the role's supervision tree, such as `tier-executor-light`.
+        data: The command-specific reply.
+        error: The reason why the command was not executed.
     """
 
     schema: str = _schema("control_reply/1")
@@ -405,12 +417,12 @@ class ControlReply(Struct, kw_only=True, omit_defaults=True):
 
 
 class ClusterChange(Struct, kw_only=True, omit_defaults=True, frozen=True):
-    """A fact about the broker cluster that has become true (`on`) or false. Several sentinels may report the same one.
+    """A report that a cluster condition was raised (`on`) or cleared. Several sentinels may report the same change.
 
     Attributes:
-        node: the node that it concerns.
-        detail: the resource, the other node, or the queues.
-        seen_by: the node whose sentinel reports it.
+        node: The affected node.
+        detail: The affected resource, peer node or queues.
+        seen_by: The node whose sentinel reported the change.
     """
 
     schema: str = _schema("cluster_change/1")
@@ -423,12 +435,12 @@ class ClusterChange(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
 
 class RpcRequest(Struct, kw_only=True, omit_defaults=True):
-    """A call of a service.
+    """An RPC request to a service.
 
     Attributes:
-        args: the request, any JSON.
-        timeout_s: seconds from `created` that the caller waits. After that the request is not run.
-        reply_to: the routing key of the answer on `replies.topic`, `reply.<user>.<id>`.
+        args: The request payload, which can be any JSON value.
+        timeout_s: The caller's timeout, in seconds from `created`. An expired request is not executed.
+        reply_to: The routing key for the reply on `replies.topic`, of the form `reply.<user>.<id>`.
     """
 
     schema: str = _schema("rpc_request/1")
@@ -444,7 +456,7 @@ class RpcRequest(Struct, kw_only=True, omit_defaults=True):
 
 
 class RpcReply(Struct, kw_only=True, omit_defaults=True):
-    """The answer to a call: a `value` or an `error`. `id` is that of the request."""
+    """An RPC reply, containing either a `value` or an `error`. `id` is the ID of the request."""
 
     schema: str = _schema("rpc_reply/1")
     id: Text
@@ -456,8 +468,8 @@ class RpcReply(Struct, kw_only=True, omit_defaults=True):
 
 
 def schema_of(message_type: type[Struct]) -> str:
-    """Return the `name/version` that a message type writes, e.g. `task/1`."""
+    """Return the `name/version` schema of a message type, such as `task/1`."""
     for each in msgspec.structs.fields(message_type):
         if each.name == "schema" and each.default_factory is not msgspec.NODEFAULT:
             return each.default_factory()
-    raise TypeError(f"{message_type.__name__} names no schema")
+    raise TypeError(f"{message_type.__name__} does not define a schema")

@@ -1,4 +1,4 @@
-"""Types of settings: numbers with their range, which is checked where settings are read."""
+"""Numeric types for settings, with ranges that are validated when the settings are loaded."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 YEAR_S: Final = 31_536_000.0
-"""The longest time: event loops refuse timers that are centuries away, and milliseconds by mistake are noticed."""
+"""The maximum duration. Event loops reject very distant timers, and a limit catches values given in milliseconds."""
 
 Seconds = Annotated[float, Meta(gt=0, le=YEAR_S)]
 Delay = Annotated[float, Meta(ge=0, le=YEAR_S)]
-"""Seconds, or 0."""
+"""A duration in seconds that may be zero."""
 Count = Annotated[int, Meta(ge=1)]
 Port = Annotated[int, Meta(ge=0, le=65_535)]

@@ -1,4 +1,4 @@
-"""The `[heartbeat]` and `[metrics]` tables. They are outside `roles`, whose import would double CLI startup time."""
+"""The `[heartbeat]` and `[metrics]` tables, defined here because importing `roles` would double CLI startup time."""
 
 from dataclasses import dataclass
 
@@ -7,7 +7,7 @@ from fogactors.ranges import Delay, Port, Seconds
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatConfig:
-    """The keys of `[heartbeat]`, in seconds."""
+    """The `[heartbeat]` settings. All values are in seconds."""
 
     interval_s: Seconds = 30.0
     ttl_s: Seconds = 90.0
@@ -17,7 +17,7 @@ class HeartbeatConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsConfig:
-    """The keys of `[metrics]`. Each process reports every `interval_s` seconds; 0 disables the reports."""
+    """The `[metrics]` settings. Each process reports every `interval_s` seconds; 0 disables the reports."""
 
     host: str = "127.0.0.1"
     port: Port = 0

@@ -1,4 +1,4 @@
-"""Detection of values that change when they are encoded as JSON and decoded by an annotation.
+"""Detection of values that change when they are encoded as JSON and decoded according to an annotation.
 
 JSON has fewer types than Python, and only the annotation restores the others. Without one, `bytes` arrive as base64
 text and integer keys as strings. The sender therefore decodes its own message and compares it with the original.
@@ -32,9 +32,9 @@ class Change(NamedTuple):
     """A difference between a value and its decoded copy.
 
     Attributes:
-        path: the location of the difference.
-        text: the problem and its fix. It names types but not values, which may be secret.
-        is_upcast: whether only the class is lost, as when an `IntEnum` becomes an `int`.
+        path: The location of the difference.
+        text: The problem and its fix. It names types but not values, which may be secret.
+        is_upcast: Whether only the class is lost, as when an `IntEnum` becomes an `int`.
     """
 
     path: Path
@@ -46,14 +46,14 @@ def check_unchanged(name: str, sent: Any, received: Any, annotation: Any = None)
     """Check that a value survived encoding and decoding.
 
     Args:
-        name: the name of the value, which starts the path in the error.
-        sent: the original value.
-        received: the decoded copy.
-        annotation: the type that it was decoded as. Upcasts are rejected wherever this type is `Any`, because nothing
-            asked for them. By default all upcasts are accepted.
+        name: The name of the value, used as the root of the path in the error.
+        sent: The original value.
+        received: The decoded copy.
+        annotation: The type that the value was decoded as. Upcasts are rejected wherever this type is `Any`, because
+            the user did not request them. By default, all upcasts are accepted.
 
     Raises:
-        ValueError: the value changed. The message gives the path and the fix.
+        ValueError: The value changed. The message gives the path and the fix.
     """
     if _is_identical(sent, received):
         return

@@ -1,7 +1,7 @@
-"""Text of others, made fit to print.
+"""Escaping of untrusted text for terminals and logs.
 
-Names, errors and values come from messages, heartbeats, headers and file names: from anybody. Printed as they are they
-could clear the terminal, set its title, turn the direction of reading round, or forge a line of a log.
+Names, errors and values come from messages, heartbeats, headers and file names, so anyone may control them. If printed
+unescaped, they could clear the terminal, set its title, reverse the text direction or forge a log line.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import json
 
 
 def printable(text: str, keep: str = "") -> str:
-    """Return text with each character that a terminal might obey, or that would break the line, as its escape.
+    """Escape control characters, line breaks and other non-printable characters.
 
     Args:
-        text: whatever came from outside of this process.
-        keep: such characters that may stay, e.g. the line breaks of a block of text.
+        text: The untrusted text.
+        keep: Characters to leave unescaped, such as the newlines in a block of text.
     """
     if text.isprintable():
         return text
@@ -24,7 +24,7 @@ def printable(text: str, keep: str = "") -> str:
 
 
 def printable_json(text: str) -> str:
-    """Return JSON with each such character escaped in the way of JSON: it means the same, and a terminal obeys none."""
+    """Replace non-printable characters in a JSON document with JSON escapes, which preserves its value."""
     if text.replace("\n", "").isprintable():
         return text
     return "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)

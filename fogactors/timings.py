@@ -1,4 +1,4 @@
-"""Internal timeouts and polling intervals, passed as one value so that a test can choose its own."""
+"""Internal timeouts and polling intervals, grouped in one object so that tests can override them."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -8,7 +8,7 @@ from typing import Final
 class Timings:
     """Internal timeouts and intervals, in seconds. These are not settings: production always uses the defaults.
 
-    Components receive the value with their role context, executor configuration or session.
+    Components receive this object through their role context, executor configuration or session.
     """
 
     store_timeout_s: float = 1.0

@@ -1,6 +1,7 @@
-"""Events, task queues and remote calls without `await`: plain functions, threads, and methods that block.
+"""Synchronous versions of the event bus, task queue and RPC classes, for code that does not use `await`.
 
-The asynchronous classes of the same names do the work, in an event loop in a thread of its own. See docs/messaging.md.
+Methods block, and handlers are synchronous functions that run in threads. Each class wraps the asynchronous class of
+the same name, which runs on an event loop in a background thread. See docs/messaging.md.
 """
 
 from fogactors.blocking.compat.client import MessageQueueClient

@@ -1,8 +1,10 @@
-"""The event bus without `await`.
+"""The synchronous event bus.
 
-with EventBus("amqp://kitty:changeme@localhost:5672/", source="audit-service") as bus:
-    bus.subscribe("fabrication.print.#", handle_print_started, group="audit")
-    bus.start_consuming()
+For example::
+
+    with EventBus("amqp://kitty:changeme@localhost:5672/", source="audit-service") as bus:
+        bus.subscribe("fabrication.print.#", handle_print_started, group="audit")
+        bus.start_consuming()
 """
 
 from __future__ import annotations
@@ -42,11 +44,13 @@ class Properties(Protocol):
 
 
 class BlockingSubscription:
-    """What `EventBus.subscribe` returns.
+    """A subscription created by the synchronous `EventBus.subscribe`.
 
     Attributes:
-        queue: its name at the broker; empty without a group.
-        stats: counts of this process since it subscribed.
+        pattern: The pattern that selects the event types.
+        group: The consumer group, or `None` if there is no group.
+        queue: The name of the durable queue, or an empty string if the subscription is private to this process.
+        stats: The subscription's counters for this process.
     """
 
     def __init__(self, bus: EventBus, inner: Subscription) -> None:
@@ -58,23 +62,29 @@ class BlockingSubscription:
         return repr(self.inner)
 
     def unsubscribe(self, *, forget: bool = False) -> None:
-        """End the subscription; see `EventBus.unsubscribe`."""
+        """Stop the subscription. See `EventBus.unsubscribe`.
+
+        Args:
+            forget: Whether to delete the group's queue and the events in it.
+        """
         self._bus.unsubscribe(self, forget=forget)
 
 
 @also_accepts("url", "source", "exchange", rabbitmq_url="url")
 @dataclass(eq=False, repr=False)
 class EventBus(Facade[AsyncEventBus], EventBusOptions):
-    """Publishes events and subscribes to them: `with EventBus(url, source="fabrication") as bus`, or `bus.connect()`
-    and `bus.disconnect()`.
+    """The synchronous version of `fogactors.EventBus`, which publishes events and subscribes to them.
 
-    Args:
-        url: `amqp://user:password@host1,host2/%2Ffog`. By default `RABBITMQ_URL`; `RABBITMQ_USER`, `RABBITMQ_PASSWORD`
-            and `RABBITMQ_VHOST` complete it.
-        source: the publisher's name; by default the program's.
+    Use it as a context manager, as in `with EventBus(url, source="fabrication") as bus`, or call `connect()` and
+    `disconnect()`. The constructor also accepts the keyword arguments in `EventBusOptions`.
+
+    Attributes:
+        url: The broker URL, such as `amqp://user:password@host1,host2/%2Ffog`. Defaults to `RABBITMQ_URL`, or to a
+            broker on localhost. `RABBITMQ_USER`, `RABBITMQ_PASSWORD` and `RABBITMQ_VHOST` supply any missing parts.
+        source: The publisher's name. Defaults to the program's name.
 
     Raises:
-        ConfigError: an option is invalid.
+        ConfigError: An option is invalid.
     """
 
     url: str | None = None
@@ -111,14 +121,26 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         timeout: float | None = None,
         properties: Properties | None = None,
     ) -> Event[Any]:
-        """Publish an event to all subscribers, as `fogactors.EventBus.publish`. Events are always persistent.
+        """Publish an event, and block until the broker confirms it. Events are always persistent.
 
         Args:
-            properties: a `pika.BasicProperties`, whose `correlation_id` is used. Its `delivery_mode` may be 2.
+            event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+            data: The JSON-serializable payload. Defaults to `{}`.
+            event_id: The event ID, which is random by default. Pass the same ID again to retry a publish safely.
+            correlation_id: The ID that related messages share. See `fogactors.EventBus.publish` for the default.
+            timeout: The timeout in seconds. Defaults to `publish_timeout_s`.
+            properties: A `pika.BasicProperties`. Only its `correlation_id` is used. Its `delivery_mode` must be 2 or
+                unset.
+
+        Returns:
+            The published event.
+
+        Raises:
+            ConfigError: The event type or delivery mode is invalid. See `fogactors.EventBus.publish` for other errors.
         """
         if properties is not None:
             if properties.delivery_mode not in (None, PERSISTENT):
-                raise ConfigError(f"events are persistent: delivery_mode is 2, not {properties.delivery_mode}")
+                raise ConfigError(f"delivery_mode must be 2 (persistent) for events, not {properties.delivery_mode}")
             correlation_id = correlation_id or properties.correlation_id
         return self.ask(
             lambda bus: bus.publish(event_type, data, event_id=event_id, correlation_id=correlation_id, timeout=timeout)
@@ -135,13 +157,19 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         data_type: type[T] | None = None,
         **options: Unpack[SubscribeOptions],
     ) -> BlockingSubscription:
-        """Call a handler in a thread for each matching event, starting now. See `fogactors.EventBus.subscribe`.
+        """Subscribe a handler to the events that match a pattern. See `fogactors.EventBus.subscribe`.
+
+        The handler starts receiving events immediately, even before `start_consuming` is called.
 
         Args:
+            pattern: The event types to handle. `*` matches one word, and `#` matches any number of words.
+            handler: A synchronous function that receives an `Event`. It runs in a thread.
             queue_name: A queue to declare, bind to the pattern and consume. Additional handlers get separate queues,
                 named `<queue>:2` and so on, so that each handler receives every event.
-            group: By default named after `source`, so that programs with the same source share the events. With `None`,
-                the subscription is private to this process and not durable.
+            group: The consumer group. The default is derived from `source`, so programs with the same source share the
+                events. With `None`, the subscription is private to this process and not durable.
+            data_type: The type of the event's data. Defaults to the type in the handler's annotation.
+            **options: `queue`, `retry`, `concurrency`, `prefetch` and `timeout`, as in `fogactors.EventBus.subscribe`.
 
         Returns:
             The subscription.
@@ -173,18 +201,28 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         return subscription
 
     def unsubscribe(self, subscription: BlockingSubscription, *, forget: bool = False) -> None:
-        """End a subscription, as `fogactors.EventBus.unsubscribe`. `forget` deletes the group's queue."""
+        """Stop a subscription. See `fogactors.EventBus.unsubscribe`.
+
+        Args:
+            subscription: The subscription that `subscribe` returned.
+            forget: Whether to delete the group's queue and the events in it.
+        """
         self.ask(lambda bus: bus.unsubscribe(subscription.inner, forget=forget))
         if subscription in self._subscriptions:
             self._subscriptions.remove(subscription)
 
     def declare_queue(self, name: str, durable: bool = True, *, pattern: str = "#") -> None:
-        """Declare a queue that gets the events whose type fits, for `subscribe(..., queue=name)`.
+        """Declare a queue and bind it to a pattern, for use with `subscribe(..., queue=name)`.
 
-        A queue with limits of its own belongs into actors.toml.
+        If the queue needs custom limits, declare it in `actors.toml` instead.
+
+        Args:
+            name: The queue name.
+            durable: Must be true, because replicated queues are always durable.
+            pattern: The event types that the queue receives. Defaults to all events.
 
         Raises:
-            ConfigError: `durable` is false. Queues are replicated, and therefore durable.
+            ConfigError: The name is empty, the pattern is invalid, or `durable` is false.
         """
         check_durable(name, durable)
         check_pattern(pattern)
@@ -192,17 +230,17 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         self.ask(lambda bus: bus.session.bus.declare(topology))
 
     def start_consuming(self, queue_name: str | None = None) -> None:
-        """Block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`, while handlers are called.
+        """Handle events, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
-        Then all subscriptions of this bus end (groups keep their queues), running handlers may finish within 10 s, and
-        it returns. The bus can still publish.
+        Before this method returns, it stops all of the bus's subscriptions and gives running handlers 10 seconds to
+        finish. Groups keep their queues, and the bus can still publish afterward.
 
         Args:
-            queue_name: Consume only this queue. The other queues keep their events.
+            queue_name: If given, consume only this queue. The other queues keep their events.
 
         Raises:
-            ConfigError: There is no subscription, or none to `queue_name`.
-            BusUnavailable: the thread of the event loop has ended.
+            ConfigError: The bus has no subscriptions, or has no subscription to `queue_name`.
+            BusUnavailable: The background event loop has stopped.
         """
         if queue_name:
             others = [each for each in self._subscriptions if not f"{each.queue}:".startswith(f"{queue_name}:")]
@@ -213,7 +251,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
 
         async def check(_: AsyncEventBus) -> None:
             if not self._subscriptions:
-                raise ConfigError(f"{self!r}: nothing is subscribed; call subscribe() before start_consuming()")
+                raise ConfigError(f"{self!r} has no subscriptions; call subscribe() before start_consuming()")
 
         async def stop(bus: AsyncEventBus) -> None:
             self._subscriptions = []
@@ -223,9 +261,9 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
 
 
 def check_plain(handler: Callable[..., Any]) -> None:
-    """Check that a handler is a plain function. Raises `ConfigError`."""
+    """Raise `ConfigError` if a handler is an asynchronous function."""
     function = Function(handler)
     if function.is_async:
         raise function.definition_error(
-            "it is async; handlers here are plain functions: use the classes of `fogactors` for it"
+            "the blocking classes do not accept async handlers; use the asynchronous classes in `fogactors`"
         )

@@ -1,4 +1,4 @@
-"""The base of the blocking classes: each holds an asynchronous object, which lives in the event loop of a thread."""
+"""The base of the blocking classes, each of which wraps an asynchronous object that runs in a background thread."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
 
 EXIT_S: Final = 20.0
-"""How long disconnecting may take at the end of the program. Running handlers have 10 s of it."""
+"""The timeout for disconnecting at program exit. It includes the 10 seconds that running handlers have to finish."""
 LOOP_STOP_S: Final = 2.0
 POLL_S: Final = 1.0
-"""How often a wait in another thread checks whether the main thread has ended."""
+"""How often a blocked secondary thread checks whether the main thread has exited."""
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -40,19 +40,19 @@ _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors bloc
 
 
 def options_of(kind: type[T], given: T) -> dict[str, Any]:
-    """Return the fields that `given` has from the dataclass `kind`, as keyword arguments."""
+    """Return the fields that `given` inherits from the dataclass `kind`, as keyword arguments."""
     return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
 
 
 def like(
     method: Callable[Concatenate[Any, P], Any],
 ) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
-    """Give a blocking method the parameters and the documentation of an asynchronous one."""
+    """Return a decorator that copies an asynchronous method's signature and docstring to a blocking method."""
     return lambda blocking: update_wrapper(blocking, method)
 
 
 class _OpenContext(Generic[A]):
-    """One `async with`, entered and left by the same task of the loop."""
+    """An open asynchronous context manager, which a single task in the event loop both enters and exits."""
 
     def __init__(self, loop: LoopThread, opens: AbstractAsyncContextManager[A], owner: object) -> None:
         self.loop = loop
@@ -61,21 +61,21 @@ class _OpenContext(Generic[A]):
         self.is_closing = False
         self._opened: Future[A] = Future()
         self._closing: anyio.Event
-        # In a new context: the connection does not belong to the conversation of the handler that first uses it.
+        # Use a new context, so that the connection does not inherit the correlation ID of its first caller.
         self._call = contextvars.Context().run(loop.start, self._hold)
         self._call.future.add_done_callback(self._on_exit)
         try:
             self.inner = self._opened.result()
         except BaseException:
-            self._call.cancel()  # Ctrl-C while it connects
+            self._call.cancel()  # The user may have pressed Ctrl-C while connecting.
             raise
 
     @property
     def error(self) -> BaseException | None:
-        """Why it has ended without being closed."""
+        """The reason that the context exited, or `None` if it is still open."""
         future = self._call.future
         if future.done() and not future.cancelled():
-            return _unwrap(future.exception() or BusUnavailable("it was closed"))
+            return _unwrap(future.exception() or BusUnavailable("the connection was closed"))
         if future.cancelled() or not self.loop.is_alive:  # A stopping loop cancels its calls one at a time.
             return BusUnavailable("the event loop has stopped")
         return None
@@ -86,7 +86,7 @@ class _OpenContext(Generic[A]):
     def close(self) -> LoopCall[None]:
         """Start closing the context, and return the call to wait for. Running handlers can use it until then."""
         self.is_closing = True
-        with suppress(BusUnavailable):  # the thread has ended, and the connection with it
+        with suppress(BusUnavailable):  # If the thread has exited, the connection is already closed.
             self.loop.start(self._set)
         return self._call
 
@@ -94,7 +94,7 @@ class _OpenContext(Generic[A]):
         self._closing.set()
 
     async def _hold(self) -> None:
-        _within.set(self._owner)  # handlers are called in copies of this context
+        _within.set(self._owner)  # Handlers run in copies of this context.
         self._closing = anyio.Event()
         async with self._opens as inner:
             self._opened.set_result(inner)
@@ -106,15 +106,15 @@ class _OpenContext(Generic[A]):
 
 
 class Facade(Generic[A]):
-    """A blocking class over an asynchronous one, `A`.
+    """A blocking wrapper for an asynchronous object of type `A`.
 
-    Methods may be called from any thread and from handlers, unless they say otherwise. The first one that needs the
-    connection makes it, also in a forked process. After `disconnect()`, and in a thread with a running event loop,
-    methods raise `ConfigError`.
+    Unless documented otherwise, methods can be called from any thread, including from handlers. The wrapper connects on
+    first use, and connects again in a forked process. Methods raise `ConfigError` after `disconnect()`, or if the
+    calling thread has a running event loop.
 
-    `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal ends the process at
-    once. In another thread than the main one they return when a signal stops such a call in the main thread, or when
-    the main thread ends.
+    `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal terminates the process
+    immediately. In a secondary thread, these methods return when a signal stops one of them in the main thread, or when
+    the main thread exits.
     """
 
     def __init__(self) -> None:
@@ -127,22 +127,22 @@ class Facade(Generic[A]):
         _facades.add(self)
 
     def _create(self) -> AbstractAsyncContextManager[A]:
-        """Return a new asynchronous object, which is not open yet."""
+        """Return a new asynchronous object that has not been opened yet."""
         raise NotImplementedError
 
     # -- the connection
 
     def connect(self) -> None:
-        """Connect; does nothing when it is connected. A connection that is lost later recovers by itself.
+        """Connect to the broker, unless already connected. A lost connection is restored automatically.
 
         Raises:
-            BusUnavailable: there is no broker after `connect_timeout_s`.
-            AccessRefused: user, password or virtual host are wrong.
-            ConfigError: an option is invalid, or this would block an event loop.
+            BusUnavailable: No broker was reachable within `connect_timeout_s`.
+            AccessRefused: The broker rejected the username, password or virtual host.
+            ConfigError: An option is invalid, or the call would block a running event loop.
         """
         loop = current()
         if _within.get() is self and self._held is None:
-            raise ConfigError(f"{self!r} is being connected, and waits for the code that uses it here", code="deadlock")
+            raise ConfigError(f"{self!r} is still connecting; using it during startup would deadlock", code="deadlock")
         with self._lock:
             held = self._held
             if held is not None and held.loop is loop and held.error is None and not held.is_closing:
@@ -154,14 +154,14 @@ class Facade(Generic[A]):
             self._held = _OpenContext(loop, self._create(), self)
 
     def disconnect(self) -> None:
-        """Let running handlers finish, for up to 10 s, then disconnect. Does nothing without a connection.
+        """Wait up to 10 seconds for running handlers, then disconnect. This does nothing if there is no connection.
 
         Raises:
-            ConfigError: it was called in a handler, and would wait for it. Call `stop()` there.
+            ConfigError: The method was called from a handler, which would deadlock. Call `stop()` instead.
         """
         if _within.get() is self:
             raise ConfigError(
-                f"{self!r}: disconnect() in a handler would wait for that handler; call stop() there", code="deadlock"
+                f"{self!r}: calling disconnect() from a handler would deadlock; call stop() instead", code="deadlock"
             )
         check_thread()
         with self._lock:
@@ -171,12 +171,12 @@ class Facade(Generic[A]):
                 self._held = None
                 return
             closed = held.close()
-        self.stop("it was disconnected")
+        self.stop("disconnect() was called")
         try:
             closed.result()
         except BusUnavailable:
             if held.loop.is_alive:
-                raise  # otherwise the connection has ended with its thread
+                raise  # If the thread has exited instead, the connection is already closed.
         finally:
             with self._lock:
                 if self._held is held:
@@ -193,16 +193,22 @@ class Facade(Generic[A]):
 
     @property
     def is_connected(self) -> bool:
-        """Return whether `connect()` was called; also true while a lost connection recovers."""
+        """Whether this object is connected or is reconnecting after a lost connection."""
         held = self._held
         return held is not None and held.error is None
 
-    # -- what waits
+    # -- serving
 
-    def stop(self, reason: str = "asked to") -> None:
-        """Let `start_consuming`, `start_worker` or `start` return once running handlers have finished; without such a
-        call, the next one. May be called by another thread, a handler, or a signal handler."""
-        self._stop_reason = reason  # first: a wait that begins now checks it after joining `_waits`
+    def stop(self, reason: str = "stop() was called") -> None:
+        """Make `start_consuming`, `start_worker` or `start` return once running handlers have finished.
+
+        If none of these methods is running, the request applies to the next call. You can call `stop` from another
+        thread, a message handler or a signal handler.
+
+        Args:
+            reason: The reason to include in the log message.
+        """
+        self._stop_reason = reason  # Set this first, because `_serve` checks it after adding itself to `_waits`.
         waits = tuple(self._waits)
         for wait in waits:
             wait.put(reason)
@@ -214,7 +220,7 @@ class Facade(Generic[A]):
         held = self._connected()
         if _within.get() is self:
             raise ConfigError(
-                f"{self!r}: {method} in a handler would never return; call it in the main thread", code="deadlock"
+                f"{self!r}: {method} would never return in a handler; call it from the main thread", code="deadlock"
             )
         wait = SimpleQueue[str]()
         with stopped_by_signals(wait.put):
@@ -225,7 +231,7 @@ class Facade(Generic[A]):
                 held.on_closed(lambda: wait.put("its connection was closed"))
                 held.loop.call(start, held.inner)
                 try:
-                    _log.info("%s of %r stops: %s", method, self, _wait_for_stop(wait))
+                    _log.info("%s of %r is stopping: %s", method, self, _wait_for_stop(wait))
                 finally:
                     if held.error is None:
                         held.loop.call(stop, held.inner)
@@ -240,7 +246,7 @@ class Facade(Generic[A]):
     # -- calls
 
     def _connected(self) -> _OpenContext[A]:
-        """Return the connection; make it at the first use. Raises `ConfigError` after `disconnect()`."""
+        """Return the open context, connecting on first use. Raises `ConfigError` after `disconnect()`."""
         held = self._held
         if (held is None and not self._is_disconnected) or (held is not None and held.loop.pid != os.getpid()):
             self.connect()
@@ -253,22 +259,33 @@ class Facade(Generic[A]):
         return held
 
     def _was_disconnected(self, held: _OpenContext[A]) -> bool:
-        """Return whether another thread has disconnected it."""
+        """Return whether another thread has disconnected `held`."""
         return held.is_closing or self._held is not held
 
     def _not_connected(self) -> ConfigError:
         return ConfigError(f"{self!r} is disconnected; call connect() to use it again")
 
     def _connection_lost(self, held: _OpenContext[A]) -> BusUnavailable:
-        return BusUnavailable(f"{self!r} has lost its connection for good: {held.error}; connect() anew")
+        return BusUnavailable(f"{self!r} has permanently lost its connection: {held.error}; call connect() again")
 
     def ask(self, function: Callable[[A], Awaitable[T]]) -> T:
-        """Call an asynchronous function with the object in its event loop, and return what it returns."""
+        """Run an asynchronous function in the background event loop, and block until it returns.
+
+        Args:
+            function: The function to run. It receives the wrapped asynchronous object.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            ConfigError: This object was disconnected, or the call would block a running event loop.
+            BusUnavailable: The connection could not be opened or was lost permanently.
+        """
         held = self._connected()
         try:
             return held.loop.call(function, held.inner)
         except (ActorError, ConfigError, RuntimeError) as error:
-            if self._was_disconnected(held):  # at this moment, by another thread
+            if self._was_disconnected(held):  # Another thread disconnected during the call.
                 raise self._not_connected() from error
             raise
 
@@ -285,22 +302,22 @@ def _wait_for_stop(reasons: SimpleQueue[str]) -> str:
             return reasons.get(timeout=None if threading.current_thread() is main else POLL_S)
         except Empty:
             if not main.is_alive():  # Python is waiting for this thread to exit.
-                return "the program has ended"
+                return "the main thread has exited"
 
 
 def _unwrap(error: BaseException) -> BaseException:
-    """Return the only error in a group, instead of the group."""
+    """Unwrap an exception group that contains exactly one error. Return any other error unchanged."""
     causes = leaves(error)
     return causes[0] if len(causes) == 1 else error
 
 
 _facades: WeakSet[Facade[Any]] = WeakSet()
 _inherited: list[object] = []
-"""Connections of the parent process. They are kept, because their finalizers would close what the parent uses."""
+"""Connections inherited from the parent process. They stay referenced so that finalizers do not close its sockets."""
 
 
 def _at_exit() -> None:
-    """Disconnect at the end of the program, so that running handlers finish."""
+    """Disconnect all facades at program exit, so that running handlers can finish."""
     deadline = time.monotonic() + EXIT_S
     loops: set[LoopThread] = set()
     closing: list[tuple[Facade[Any], LoopCall[None]]] = []
@@ -313,7 +330,7 @@ def _at_exit() -> None:
         try:
             closed.result(max(0.0, deadline - time.monotonic()))
         except Exception as error:
-            _log.warning("%r did not disconnect at the end of the program: %s", facade, error or "no time was left")
+            _log.warning("%r failed to disconnect at program exit: %s", facade, error or "timed out")
     for loop in loops:
         loop.stop(LOOP_STOP_S)
 

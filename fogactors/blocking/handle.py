@@ -1,4 +1,4 @@
-"""The handle of a submitted task, for programs without `await`."""
+"""Synchronous handles for submitted tasks and flows."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ T = TypeVar("T")
 
 
 class BlockingHandle(str, Generic[R]):
-    """A submitted task: its id, as text, with methods. They do and raise what those of `fogactors.Handle` do."""
+    """A synchronous handle for a submitted task.
+
+    The handle is a `str` subclass whose value is the task ID. Its methods behave like those of `fogactors.Handle` and
+    raise the same errors.
+    """
 
     _facade: Facade[Any]
     _handle: tasks.Handle[R]
@@ -32,12 +36,12 @@ class BlockingHandle(str, Generic[R]):
         return f"<Handle {self}>"
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        """Copy and pickle the id alone: the connection stays here."""
+        """Copy or pickle the handle as a plain ID, because its connection cannot be transferred."""
         return str, (self.id,)
 
     @property
     def id(self) -> str:
-        """The id as plain text."""
+        """The task ID as a plain string."""
         return self._handle.id
 
     @overload
@@ -45,19 +49,41 @@ class BlockingHandle(str, Generic[R]):
     @overload
     def result(self, timeout: float, *, returns: type[T]) -> T: ...
     def result(self, timeout: float, *, returns: Any = None) -> Any:
-        """Return what the task returned. `timeout`: seconds. `returns`: the type of it."""
+        """Wait for the task to finish, and return its result.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+            returns: The type to decode the result as. Use it if the task's definition is not available in this process.
+
+        Returns:
+            The task's return value.
+
+        Raises:
+            TaskFailed: The task raised an exception and has no retries left.
+            ResultTimeout: The task did not finish in time. See `fogactors.Handle.result` for other errors.
+        """
         return self._ask(lambda handle: handle.result(timeout, returns=returns))
 
     def outcome(self, timeout: float) -> TaskResult:
-        """Return how the task ended, as data. `timeout`: seconds."""
+        """Wait for the task to finish, and return its outcome.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The task's final state, with its value or error. A failed task does not raise an exception.
+
+        Raises:
+            ResultTimeout: The task did not finish in time, or the store was unavailable.
+        """
         return self._ask(lambda handle: handle.outcome(timeout))
 
     def status(self) -> TaskStatus:
-        """Return where the task is, and how far."""
+        """Return the task's current state and progress."""
         return self._ask(lambda handle: handle.status())
 
     def progress(self) -> Generator[TaskStatus]:
-        """Yield the status now, after each change, and at the end."""
+        """Yield the task's current status, and then each change until the task finishes."""
         updates: AsyncGenerator[TaskStatus] | None = None
 
         async def following(handle: tasks.Handle[R]) -> TaskStatus | None:
@@ -69,7 +95,11 @@ class BlockingHandle(str, Generic[R]):
             yield status
 
     def cancel(self) -> Cancellation:
-        """End the task as `cancelled`, wherever it is."""
+        """Cancel the task, whether it is queued or running.
+
+        Returns:
+            The task's state after the request, and whether a worker was holding the task.
+        """
         return self._ask(lambda handle: handle.cancel())
 
     def _ask(self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
@@ -77,7 +107,7 @@ class BlockingHandle(str, Generic[R]):
 
 
 class BlockingFlowHandle(BlockingHandle[R]):
-    """A submitted flow. The methods do and raise what those of `fogactors.FlowHandle` do."""
+    """A synchronous handle for a submitted flow. Its methods behave like those of `fogactors.FlowHandle`."""
 
     def steps(self) -> list[StepStatus]:
         """Return the state of each step."""

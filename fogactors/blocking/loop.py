@@ -1,10 +1,10 @@
-"""The event loop behind the blocking classes: one for a process, in a thread of its own.
+"""The background event loop that the blocking classes use. Each process has one, in a dedicated thread.
 
-The thread keeps heartbeats and reconnects going while the program's own threads block. All objects share one loop, so
-that they find the same broker at `memory://`. The first `connect()` starts it, and it ends with the process.
+The thread sends heartbeats and reconnects while the program's threads block. All objects share one loop, so that they
+use the same `memory://` broker. The first `connect()` starts the loop, which then runs until the process exits.
 
-It is a daemon thread that `atexit` ends, so that a program without `disconnect()` ends as well. anyio's
-`start_blocking_portal` would join the thread without a time limit.
+The thread is a daemon that an `atexit` handler stops, so a program can exit without calling `disconnect()`. anyio's
+`start_blocking_portal` is not used, because it would join the thread without a timeout.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _log: Final = logging.getLogger("fogactors.blocking")
 
 
 class LoopThread:
-    """A thread with an event loop. `pid`: its process; a forked process does not have the thread."""
+    """A thread that runs an event loop. `pid` records the owning process, because threads do not survive a fork."""
 
     def __init__(self) -> None:
         self.pid = os.getpid()
@@ -66,7 +66,7 @@ class LoopThread:
         return self.start(function, *args).result()
 
     def stop(self, timeout: float) -> None:
-        """Cancel all calls. Wait up to `timeout` seconds for their cleanup, and as long for the thread to exit."""
+        """Cancel all calls and stop the thread. The calls and the thread each have `timeout` seconds to finish."""
         self._has_stopped = True
         calls = self._waiting.copy()
         for call in calls.values():
@@ -86,7 +86,7 @@ class LoopThread:
 
     def _cancel_calls(self) -> None:
         self._has_stopped = True
-        for future in tuple(self._waiting):  # or their callers would wait forever
+        for future in tuple(self._waiting):  # Otherwise the callers would wait forever.
             future.cancel()
 
     async def _main(self) -> None:
@@ -94,7 +94,7 @@ class LoopThread:
             await self._stopping.wait()
         finally:
             if not self._stopping.is_set():
-                _log.error("the event loop ends unexpectedly, and with it all connections")
+                _log.error("the event loop stopped unexpectedly, which closes all connections")
             self._cancel_calls()  # The remaining tasks may take a while to exit.
 
 
@@ -104,7 +104,7 @@ _inherited: list[LoopThread | None] = []
 
 
 def current() -> LoopThread:
-    """Return the loop of this process; start it at the first use. Raises as `check_thread`."""
+    """Return this process's loop, starting it on first use. Raises the same error as `check_thread`."""
     global _loop
     check_thread()
     with _lock:
@@ -114,24 +114,24 @@ def current() -> LoopThread:
 
 
 def check_thread() -> None:
-    """Check that a call may block this thread. Raises `ConfigError` when an event loop runs in it."""
+    """Raise `ConfigError` if this thread has a running event loop, which a blocking call would stall."""
     if in_event_loop():
         raise ConfigError(
-            "this would block the event loop that runs in this thread: use the classes of `fogactors` with "
-            "`async with` there, or call it in a thread (anyio.to_thread.run_sync)",
+            "this call would block the event loop in this thread; use the asynchronous `fogactors` classes with "
+            "`async with`, or run the call in a thread (anyio.to_thread.run_sync)",
             code="deadlock",
         )
 
 
 def after_fork(call: Callable[[], None]) -> None:
-    """Call a function in each forked process. Windows has none."""
+    """Register a function to run in the child process after each fork. This does nothing on Windows."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=call)
 
 
 def _forked() -> None:
     global _lock, _loop
-    # Kept, because its finalizer would remove the parent's descriptors from the epoll that both processes share.
+    # Keep the old loop referenced. Its finalizer would remove the parent's descriptors from the shared epoll instance.
     _inherited.append(_loop)
     _lock, _loop = threading.Lock(), None
 

@@ -1,4 +1,4 @@
-"""The program around the blocking classes: its broker, its name, and how it ends."""
+"""Helpers for synchronous programs: the default broker URL, the program name and exit codes."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ LOCAL: Final = "amqp://localhost:5672"
 
 
 def broker_url(url: str | None = None, environment: Mapping[str, str] | None = None) -> str:
-    """Return `url`, or by default `RABBITMQ_URL`, or a broker on this machine.
+    """Return the broker URL: `url` if it is given, otherwise `RABBITMQ_URL`, otherwise a broker on localhost.
 
-    `RABBITMQ_USER` and `RABBITMQ_PASSWORD` complete a URL without a user, `RABBITMQ_VHOST` one without a path (`/%2F`
-    is the virtual host `/`).
+    If the URL has no username, `RABBITMQ_USER` and `RABBITMQ_PASSWORD` supply the credentials. If it has no path,
+    `RABBITMQ_VHOST` supplies the virtual host. The path `/%2F` selects the virtual host `/`.
     """
     env = os.environ if environment is None else environment
     given = with_quoted_login(url or env.get("RABBITMQ_URL") or LOCAL)
     scheme, separator, rest = given.partition("://")
     if not separator or scheme not in ("amqp", "amqps"):
-        return given  # memory://, or a text that the connection will refuse
+        return given  # This is either `memory://` or an invalid URL, which is rejected when connecting.
     rest, mark, query = rest.partition("?")
     netloc, _, path = rest.partition("/")
     user = env.get("RABBITMQ_USER")
@@ -44,10 +44,19 @@ def program_name() -> str:
 
 
 def run(main: Callable[[], object]) -> NoReturn:
-    """Call `main` and end the program. A `FogError` is printed in one line; other errors keep their traceback.
+    """Call `main`, and then exit the process.
 
-    The exit code is that of the command `fogactors`: 0 done, or stopped by a signal; 2 refused, or configured wrongly;
-    3 no broker; 1 another error; 130 interrupted by Ctrl-C outside of a blocking call.
+    A `FogError` is printed on one line, and other errors are printed with a traceback. The exit codes are the same as
+    those of the `fogactors` command:
+
+    - 0: The program finished, or a signal stopped it gracefully.
+    - 1: An error occurred that has no specific code.
+    - 2: Access was refused, or the configuration is invalid.
+    - 3: The broker is unavailable.
+    - 130: Ctrl-C interrupted the program outside a method that handles signals, such as `start_worker`.
+
+    Args:
+        main: The program's entry point. Its return value is ignored.
     """
     try:
         main()

@@ -1,12 +1,14 @@
-"""Remote calls without `await`.
+"""The synchronous RPC server and client.
 
-server = RPCServer("amqp://kitty:changeme@localhost:5672/", "math.rpc")
-server.connect()
-server.register_handler(lambda request: {"result": request["a"] + request["b"]})
-server.start()
+For example::
 
-with RPCClient("amqp://kitty:changeme@localhost:5672/") as client:
-    result = client.call("math.rpc", {"a": 5, "b": 3}, timeout=30)
+    server = RPCServer("amqp://kitty:changeme@localhost:5672/", "math.rpc")
+    server.connect()
+    server.register_handler(lambda request: {"result": request["a"] + request["b"]})
+    server.start()
+
+    with RPCClient("amqp://kitty:changeme@localhost:5672/") as client:
+        result = client.call("math.rpc", {"a": 5, "b": 3}, timeout=30)
 """
 
 from __future__ import annotations
@@ -50,14 +52,16 @@ class CallTimeout(errors.CallTimeout, TimeoutError):
 @also_accepts("url", "service", rabbitmq_url="url", queue_name="service")
 @dataclass(eq=False, repr=False)
 class RPCServer(ClientMixin[Session], RPCServerOptions):
-    """A service: one function that other programs can call. `connect()`, `register_handler(fn)`, `start()`.
+    """The synchronous version of `fogactors.RPCServer`, which exposes one function for other programs to call.
 
-    Args:
-        url: as for `EventBus`.
-        service: the name that callers use, such as `math.rpc`.
+    Call `register_handler` and then `start`. The constructor also accepts the keyword arguments in `RPCServerOptions`.
+
+    Attributes:
+        url: The broker URL. It has the same defaults as in `EventBus`.
+        service: The service name that clients call, such as `math.rpc`.
 
     Raises:
-        ConfigError: an option is invalid.
+        ConfigError: An option is invalid.
     """
 
     url: str | None = None
@@ -80,29 +84,36 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
 
     @also_accepts("fn", handler="fn")
     def register_handler(self, fn: F) -> F:
-        """Let a plain function answer, in threads; docs/messaging.md says which types it can have.
+        """Register the function that handles requests. See docs/messaging.md for the supported types.
+
+        Args:
+            fn: A synchronous function, which runs in a thread.
+
+        Returns:
+            `fn`, so that this method can be used as a decorator.
 
         Raises:
-            ConfigError: the function cannot be a service, or the service has a handler.
+            ConfigError: The function is asynchronous or is not a valid handler, or the server already has a handler.
         """
         check_plain(fn)
         return self._server.register_handler(fn)
 
     handler = register_handler
-    """The same as a decorator: `@server.handler`."""
+    """An alias of `register_handler`, for use as the decorator `@server.handler`."""
 
     def start(self, prefetch_count: int | None = None) -> None:
-        """Serve, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
+        """Serve requests, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
-        Then waiting requests go back, running ones may finish within `drain_s`, and it returns.
+        Before this method returns, waiting requests are requeued and running requests have `drain_s` seconds to finish.
 
         Args:
-            prefetch_count: The number of requests to handle concurrently; overrides `concurrency`.
+            prefetch_count: The number of requests to handle concurrently. It overrides `concurrency`.
 
         Raises:
-            ConfigError: There is no handler, or `prefetch_count` is invalid.
-            TopologyMismatch: the exchange does not exist.
-            BusUnavailable, AccessRefused: as `connect`.
+            ConfigError: No handler is registered, or `prefetch_count` is invalid.
+            TopologyMismatch: The exchange does not exist.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker rejected the login, or the user lacks a required permission.
         """
         if prefetch_count is not None and prefetch_count != self._server.concurrency:
             self._server = self._server.with_concurrency(prefetch_count)
@@ -119,13 +130,16 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
 @also_accepts("url", rabbitmq_url="url")
 @dataclass(eq=False, repr=False)
 class RPCClient(ClientMixin[AsyncRPCClient]):
-    """Calls services: `with RPCClient(url) as client`. Threads may share it, and do not wait for each other.
+    """The synchronous version of `fogactors.RPCClient`.
 
-    Args:
-        url: as for `EventBus`.
-        name: the name of the connection; by default the program's.
-        exchange: where the servers get their requests.
-        connect_timeout_s: seconds to wait for the broker.
+    Use it as a context manager: `with RPCClient(url) as client`. Threads can share a client without blocking each
+    other.
+
+    Attributes:
+        url: The broker URL. It has the same defaults as in `EventBus`.
+        name: The connection name. Defaults to the program's name.
+        exchange: The exchange for requests. Servers must use the same exchange. Defaults to `calls.topic`.
+        connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
     """
 
     url: str | None = None
@@ -153,13 +167,22 @@ class RPCClient(ClientMixin[AsyncRPCClient]):
     def call(self, service: str, request: Any, timeout: float = 30.0, *, returns: type[T]) -> T: ...
     @also_accepts("service", "request", "timeout", queue_name="service")
     def call(self, service: str, request: Any, timeout: float = 30.0, *, returns: Any = None) -> Any:
-        """Call a service and return its answer, as `fogactors.RPCClient.call`.
+        """Call a service, and block until it replies.
 
         Args:
-            service: its name.
-            request: anything with a JSON form.
-            timeout: seconds in all, the wait for a connection included.
-            returns: the type of the answer, which is checked.
+            service: The service name, such as `math.rpc`.
+            request: The JSON-serializable request.
+            timeout: The timeout for the entire call in seconds, including any wait for a connection. Defaults to 30.
+            returns: The type to validate and decode the reply as. By default, the reply is decoded as plain JSON.
+
+        Returns:
+            The handler's return value.
+
+        Raises:
+            NoSuchService: No server started within 2 seconds, or within `timeout` if that is shorter. This error is
+                also a `TimeoutError`.
+            CallTimeout: No reply arrived before the timeout. This error is also a `TimeoutError`.
+            RemoteError: The handler raised an exception. See `fogactors.RPCClient.call` for other errors.
         """
         started, waited = time.monotonic(), 0.0
         while True:

@@ -1,11 +1,13 @@
-"""Task queues without `await`.
+"""The synchronous task queue.
 
-queue = TaskQueue("amqp://kitty:changeme@localhost:5672/", "research.tasks")
-queue.connect()
-task_id = queue.submit("research_paper", {"query": "print failures"}, priority=7)
+For example::
 
-queue.register_handler("research_paper", process_research)
-queue.start_worker(prefetch_count=2)
+    queue = TaskQueue("amqp://kitty:changeme@localhost:5672/", "research.tasks")
+    queue.connect()
+    task_id = queue.submit("research_paper", {"query": "print failures"}, priority=7)
+
+    queue.register_handler("research_paper", process_research)
+    queue.start_worker(prefetch_count=2)
 """
 
 from __future__ import annotations
@@ -33,14 +35,17 @@ F = TypeVar("F", bound=Callable[..., Any])
 @also_accepts("url", "name", "exchange", rabbitmq_url="url", queue_name="name")
 @dataclass(eq=False, repr=False)
 class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
-    """A queue of tasks: `connect()`, then `submit` to it, or `register_handler` and `start_worker`.
+    """The synchronous version of `fogactors.TaskQueue`.
 
-    Args:
-        url: as for `EventBus`.
-        name: the queue's, such as `research.tasks`.
+    Call `submit` to add tasks, or `register_handler` and then `start_worker` to run them. The constructor also accepts
+    the keyword arguments in `TaskQueueOptions`.
+
+    Attributes:
+        url: The broker URL. It has the same defaults as in `EventBus`.
+        name: The queue name, such as `research.tasks`.
 
     Raises:
-        ConfigError: an option is invalid.
+        ConfigError: An option is invalid.
     """
 
     url: str | None = None
@@ -54,7 +59,7 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
         return f"TaskQueue {self.name}"
 
     def _create(self) -> AsyncTaskQueue:
-        return copy(self._queue)  # with the same handlers, also those that are registered later
+        return copy(self._queue)  # The copy shares the handler registry, so it also sees later registrations.
 
     @property
     def queue_name(self) -> str:
@@ -69,37 +74,68 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
         return BlockingHandle(self, self.ask(lambda queue: queue.submit(*args, **options)))
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
-        """Return the handle of a task that was submitted elsewhere or earlier."""
+        """Return a handle for an existing task, which any process may have submitted.
+
+        Args:
+            task_id: The task ID.
+
+        Returns:
+            A blocking handle for the task.
+        """
         return BlockingHandle(self, self._queue.handle(task_id))
 
     def size(self) -> int:
-        """Return how many tasks wait, without delayed ones and those that a worker has fetched."""
+        """Return the number of queued tasks, excluding delayed tasks and tasks that a worker has already fetched."""
         return self.ask(lambda queue: queue.size())
 
     get_queue_size = size
 
     def declare_queue(self, name: str, durable: bool = True) -> None:
-        """Declare a task queue on the same exchange, as opening it does.
+        """Declare another task queue on the same exchange, without opening it.
+
+        Args:
+            name: The queue name.
+            durable: Must be true, because replicated queues are always durable.
 
         Raises:
-            ConfigError: `durable` is false. Queues are replicated, and therefore durable.
+            ConfigError: The name is invalid, or `durable` is false.
         """
         check_durable(name, durable)
-        replace(self._queue, name=name)  # checks the name
+        replace(self._queue, name=name)  # The constructor validates the name.
         self.ask(lambda queue: queue.session.bus.declare(work_topology(name, self.exchange)))
 
-    # -- working
+    # -- running tasks
 
     def register_handler(
         self, task_type: str, handler: Callable[[QueueTask[Any]], Any], **options: Unpack[HandlerOptions]
     ) -> None:
-        """Let a plain function do the tasks of a type, in threads; see `fogactors.TaskQueue.register_handler`."""
+        """Register the handler for a task type. See `fogactors.TaskQueue.register_handler`.
+
+        Args:
+            task_type: The task type to handle.
+            handler: A synchronous function that receives a `QueueTask` and returns the result. It runs in a thread.
+            **options: `retry`, `time_limit` and `data_type`. See `HandlerOptions`.
+
+        Raises:
+            ConfigError: The handler is asynchronous, an argument is invalid, or the task type already has a handler.
+        """
         check_plain(handler)
         self._queue.register_handler(task_type, handler, **options)
 
     def handler(self, task_type: str, **options: Unpack[HandlerOptions]) -> Callable[[F], F]:
-        """Register a function as a decorator: `@queue.handler("report")`."""
-        check_task_type(task_type)  # now: a bare `@queue.handler` would register nothing
+        """Return a decorator that registers a task handler, as in `@queue.handler("report")`.
+
+        Args:
+            task_type: The task type to handle.
+            **options: `retry`, `time_limit` and `data_type`. See `HandlerOptions`.
+
+        Returns:
+            A decorator that registers the function and returns it unchanged.
+
+        Raises:
+            ConfigError: The task type is invalid.
+        """
+        check_task_type(task_type)  # Check now, because a bare `@queue.handler` would silently register nothing.
 
         def register(fn: F) -> F:
             self.register_handler(task_type, fn, **options)
@@ -108,17 +144,18 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
         return register
 
     def start_worker(self, prefetch_count: int = 1, *, drain_s: float = DRAIN_S) -> None:
-        """Work, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
+        """Run a worker, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
-        Then running tasks may finish within `drain_s`, the others go back to the queue, and it returns.
+        Before this method returns, running tasks have `drain_s` seconds to finish. The remaining tasks are requeued.
 
         Args:
-            prefetch_count: tasks that run at the same time; no more are fetched.
-            drain_s: seconds.
+            prefetch_count: The number of tasks to run concurrently, which is also the prefetch limit. Defaults to 1.
+            drain_s: Seconds to wait for running tasks when the worker stops. Defaults to 20.
 
         Raises:
-            ConfigError: there is no handler.
-            BusUnavailable, AccessRefused: as `connect`.
+            ConfigError: No handler is registered, or an argument is invalid.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker rejected the login, or the user lacks a required permission.
         """
         start = partial(AsyncTaskQueue.start, concurrency=prefetch_count, drain_s=drain_s)
         self._serve("start_worker", start, AsyncTaskQueue.stop)

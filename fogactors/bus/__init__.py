@@ -1,4 +1,4 @@
-"""The way to the broker: the protocol, and the implementation that needs none beside the process."""
+"""Broker access: the `Bus` protocol and its in-process implementation."""
 
 from fogactors.bus.base import (
     MAX_BODY,

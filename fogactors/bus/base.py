@@ -1,13 +1,14 @@
-"""The protocol of a bus. Two implementations: `memory.py` and, on RabbitMQ, `amqp/`.
+"""The `Bus` protocol, which `embedded/client.py` implements for the embedded broker and `amqp/` for RabbitMQ.
 
-Narrow on purpose. Nothing here is about tasks.
+The protocol is deliberately small and knows nothing about tasks.
 
-* **Publish** returns when the broker has the message, or raises. There is nothing in between.
-* **Consume** calls a plain function for each delivery. It must not block and must not raise; it keeps the delivery
-  for later.
-* **Settle** once. Settling on a channel that is gone is counted and dropped, never an error: the broker delivers again.
-* **A lost connection** ends `wait_lost()`. Whoever owns the bus (a link actor) lets itself be restarted, and with it
-  everything that consumes. Nothing in here reconnects by itself.
+* **Publishing** either returns after the broker has confirmed the message, or raises an error.
+* **Consuming** calls a synchronous handler for each delivery. The handler must not block or raise; it should store the
+  delivery for later processing.
+* **Settling** (acknowledging, rejecting or requeuing) happens once per delivery. If the channel is already closed, the
+  call is counted and ignored. This is not an error, because the broker redelivers the message.
+* **A lost connection** makes `wait_lost()` return. The bus never reconnects automatically. Instead, the link actor that
+  owns the bus exits, and its supervisor restarts it together with all consumers.
 """
 
 from __future__ import annotations
@@ -24,20 +25,29 @@ from fogactors.wire.topology import Topology
 CONNECT_TIMEOUT_S = 10.0
 PUBLISH_TIMEOUT_S = 10.0
 MAX_BODY = 1024 * 1024
-"""Bytes of a body that `publish` accepts by default (1 MiB)."""
+"""The largest message body that `publish` accepts by default, in bytes (1 MiB)."""
 
 
 def fits_property(text: str) -> bool:
-    """Return whether AMQP has room for a text as a property, a routing key or a name: 255 bytes."""
-    return len(text) <= 63 or len(text.encode()) <= 255  # a character has at most four
+    """Return whether a string fits in the 255 bytes that AMQP allows for a property, a routing key or a name."""
+    return len(text) <= 63 or len(text.encode()) <= 255  # A character takes at most four bytes in UTF-8.
 
 
 class Message(Struct, frozen=True):
-    """A message to publish: a body and the few AMQP properties that are used.
+    """A message to publish, consisting of a body and the AMQP properties that fogactors uses.
 
-    `message_id` is unique per publish (what no queue takes is recognized by it); empty means: the bus makes one up.
-    `expiration`: seconds. `priority`: 0 to 31, `None` is the broker's default. All messages are persistent unless
-    `persistent` is false. A `correlation_id` for which AMQP has no room is left out; the envelope has it.
+    Attributes:
+        body: The encoded payload.
+        type: The AMQP `type` property.
+        message_id: An ID that is unique per publish. It identifies the message if the broker returns it as unroutable.
+            If it is empty, the bus generates one.
+        content_type: The MIME type of the body.
+        correlation_id: The ID that links a reply to its request. An ID that is too long for an AMQP property is
+            omitted; the envelope in the body still contains it.
+        reply_to: The routing key for replies.
+        priority: A priority from 0 to 31, or `None` for the broker's default.
+        expiration: The number of seconds after which the queued message expires, or `None` for no expiration.
+        persistent: Whether the broker should write the message to disk.
     """
 
     body: bytes
@@ -53,9 +63,9 @@ class Message(Struct, frozen=True):
 
 @dataclass(slots=True, frozen=True)
 class Death:
-    """The last entry in a message's history of dead-lettering, without the delay queues that it passed.
+    """The most recent entry in a message's dead-letter history, ignoring delay queues.
 
-    `exchange` and `key` are those with which it came to the queue, if the embedded broker says so.
+    `exchange` and `key` record how the message was routed to the queue. Only the embedded broker sets them.
     """
 
     queue: str
@@ -66,9 +76,10 @@ class Death:
 
 
 class Delivery(Protocol):
-    """One message on its way to a consumer. Settle it once: `ack`, `reject` or `requeue`.
+    """A message delivered to a consumer. Settle it once, with `ack`, `reject` or `requeue`.
 
-    `delivery_count` is how often it came back before (0: fresh, `None`: the broker did not say).
+    `delivery_count` is the number of times the message was returned to the queue. It is 0 for a first delivery, and
+    `None` if the broker did not report it.
     """
 
     @property
@@ -99,42 +110,54 @@ class Delivery(Protocol):
     def death(self) -> Death | None: ...
     @property
     def offset(self) -> int | None:
-        """Position in a stream; `None` on a queue."""
+        """The position of the message in a stream, or `None` if it came from a queue."""
         ...
 
     async def ack(self) -> None:
-        """Done with it. Does nothing but count when the channel is gone or it was settled before."""
+        """Acknowledge the message. If it is already settled or the channel is closed, only count a stale settle."""
         ...
 
     async def reject(self) -> None:
-        """Give it up: to the queue's dead-letter exchange."""
+        """Reject the message, which sends it to the queue's dead-letter exchange."""
         ...
 
     async def requeue(self) -> None:
-        """Give it back at the cost of one delivery (`basic.reject(requeue=true)`: counted on every version)."""
+        """Return the message to its queue and increase its delivery count.
+
+        This sends `basic.reject(requeue=true)`, which counts toward the delivery limit on every RabbitMQ version.
+        """
         ...
 
 
 DeliveryHandler = Callable[[Delivery], None]
 LostHandler = Callable[[str], None]
-"""Called once with a reason when the broker took the consumer away; not after our own `cancel` or `close`."""
+"""Called once with the reason when a consumer is lost. It is not called after the client's own `cancel` or `close`."""
 
 
 class Consumer(Protocol):
-    """A subscription on a channel of its own."""
+    """A subscription on a dedicated channel."""
 
     async def cancel(self) -> None:
-        """Take no more deliveries. What was delivered is still ours to settle. When it returns no delivery follows."""
+        """Stop receiving deliveries.
+
+        No delivery arrives after this method returns. The caller must still settle the deliveries it has received.
+        """
         ...
 
     async def close(self) -> None:
-        """Close the channel: what is not settled goes back to the queue, at the cost of one delivery each."""
+        """Close the channel. The broker requeues each unsettled message and increases its delivery count."""
         ...
 
 
 @dataclass(slots=True, frozen=True)
 class QueueInfo:
-    """`ready`: messages waiting (not those delivered and unsettled). `consumers`: how many are subscribed."""
+    """The current state of a queue.
+
+    Attributes:
+        name: The name of the queue.
+        ready: The number of queued messages, excluding those that are delivered but not yet settled.
+        consumers: The number of subscribed consumers.
+    """
 
     name: str
     ready: int
@@ -143,7 +166,7 @@ class QueueInfo:
 
 @dataclass(slots=True)
 class BusStats:
-    """Counts since the bus was made; they survive reconnects."""
+    """Counters since the bus was created. Reconnecting does not reset them."""
 
     published: int = 0
     delivered: int = 0
@@ -154,61 +177,74 @@ class BusStats:
 
 @runtime_checkable
 class Bus(Protocol):
-    """One client's way to the broker. All methods raise `BusUnavailable` when the connection is gone, at once unless
-    they say that they wait."""
+    """A client's connection to the broker.
+
+    Without a connection, methods raise `BusUnavailable` immediately, unless they are documented to wait.
+    """
 
     @property
     def user(self) -> str:
-        """As whom it logs in. A user may make queues only under its own name: `fogactors.wire.access.control_queue`."""
+        """The login name. A user may create queues only under this name; see `fogactors.wire.access.control_queue`."""
         ...
 
     @property
     def version(self) -> tuple[int, int]:
-        """The broker's, as `(4, 3)`: of the one that it was connected to last. `(0, 0)` before the first time."""
+        """The version of the most recently connected broker, such as `(4, 3)`, or `(0, 0)` before connecting."""
         ...
 
     @property
     def is_open(self) -> bool: ...
     @property
     def is_blocked(self) -> bool:
-        """Return whether the broker has an alarm (memory, disk) and takes no messages at the moment. Publishing waits
-        up to its deadline; consuming and settling go on. A broker tells a client of it on its first publish."""
+        """Whether the broker is blocking publishers because of a memory or disk alarm.
+
+        During an alarm, `publish` waits until its deadline, while consuming and settling continue. The broker notifies
+        a client of the alarm only when the client first publishes.
+        """
         ...
 
     @property
     def stats(self) -> BusStats: ...
 
     async def open(self, timeout: float = 10.0) -> None:
-        """Connect. Raises `BusUnavailable`, or `AccessRefused` when it is no use to try again."""
+        """Connect to the broker. Raises `BusUnavailable`, or `AccessRefused` if retrying cannot help."""
         ...
 
     async def wait_open(self) -> None:
-        """Wait until connected; the caller bounds the wait."""
+        """Wait until the bus is connected. The caller must apply a timeout."""
         ...
 
     async def wait_lost(self) -> str:
-        """Wait until the connection is gone, and say why."""
+        """Wait until the connection is lost, and return the reason."""
         ...
 
     async def close(self) -> None:
-        """Disconnect. What was delivered and not settled goes back. Idempotent."""
+        """Disconnect. The broker requeues unsettled messages. Closing a closed bus has no effect."""
         ...
 
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
-        """Hand a message to the broker; returns when it has it (publisher confirm).
+        """Publish a message and wait for the broker's confirm.
 
-        `timeout`: seconds in all, including the wait for a connection. Raises `BusUnavailable` (it may still arrive,
-        and more than once where another's mistake closed the channel under it: the ids are the publisher's),
-        `Unroutable` (mandatory, and no queue takes it), `QueueFull` (refused), `MessageTooLarge`. The error's `unsent`
-        is the message.
+        `timeout` is the total time in seconds, including any wait for a connection. If publishing fails, the error's
+        `unsent` attribute holds the message.
+
+        Raises:
+            BusUnavailable: The broker did not confirm the message, but it may still arrive. It may even arrive more
+                than once if an error in another publish closed the channel. Duplicates keep the publisher's IDs.
+            Unroutable: `mandatory` is true, and no queue is bound for the routing key.
+            QueueFull: The broker rejected the message.
+            MessageTooLarge: The body exceeds the size limit.
         """
         ...
 
     def send(self, exchange: str, key: str, message: Message) -> None:
-        """Hand a message to the broker and wait for nothing. It is lost where `publish` would raise, and nobody is
-        told: for news that others may miss."""
+        """Publish a message without waiting for a confirm.
+
+        In the cases where `publish` would raise, the message is silently dropped. Use this only for notifications that
+        receivers can afford to miss.
+        """
         ...
 
     async def consume(
@@ -221,27 +257,36 @@ class Bus(Protocol):
         on_lost: LostHandler | None = None,
         offset: int | Literal["first", "next"] | None = None,
     ) -> Consumer:
-        """Subscribe. `prefetch`: how many unsettled deliveries at most (≥ 1). `priority`: consumers with a higher one
-        are served first while they have room. `offset`: where to start, on a stream only. Raises `QueueMissing`,
-        `AccessRefused`.
+        """Subscribe to a queue or stream.
+
+        Args:
+            queue: The name of the queue or stream.
+            on_delivery: Called for each delivery. It must not block or raise.
+            prefetch: The maximum number of unsettled deliveries. It must be at least 1.
+            priority: The consumer priority. Consumers with a higher priority are served first while they have capacity.
+            on_lost: Called with the reason if the consumer is lost.
+            offset: The position at which to start reading. Only streams support it.
+
+        Raises:
+            QueueMissing: The queue does not exist.
+            AccessRefused: The user may not read from the queue.
         """
         ...
 
     async def inspect(self, queue: str) -> QueueInfo:
-        """Depth and consumers of a queue (a passive declare). Raises `QueueMissing`."""
+        """Return a queue's depth and consumer count, using a passive declare. Raises `QueueMissing`."""
         ...
 
     async def purge(self, queue: str) -> int:
-        """Throw away what waits in a queue; returns how many. Raises `QueueMissing`."""
+        """Delete a queue's ready messages and return their number. Raises `QueueMissing`."""
         ...
 
     async def delete(self, queue: str) -> None:
-        """Delete a queue with all that is in it; its consumers are told. Does nothing when there is none. Raises
-        `AccessRefused`."""
+        """Delete a queue and its messages, if it exists, and notify its consumers. Raises `AccessRefused`."""
         ...
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
-        """Make the broker have this topology; what is there already is left as it is. Raises `TopologyMismatch`.
+        """Declare the missing parts of a topology, leaving existing parts unchanged. Raises `TopologyMismatch`.
 
         With `policies_as_arguments`, each queue's policy is sent as queue arguments. This works without the management
         API, but the limits cannot be changed later.
@@ -255,16 +300,19 @@ class Bus(Protocol):
     async def open_exclusive(
         self, name: str, bindings: tuple[tuple[str, str], ...], *, max_length: int | None = None
     ) -> str:
-        """A queue of this connection's own, bound to `(exchange, key)` pairs; it goes with the connection. Returns
-        its name. `max_length`: messages; with one it drops its oldest. An argument and no policy: it lives no longer
-        than its connection, so that there is nothing to tune."""
+        """Declare a queue that is exclusive to this connection, and return its name.
+
+        The queue is bound with each `(exchange, key)` pair in `bindings`, and is deleted when the connection closes.
+        If it exceeds `max_length` messages, it drops the oldest. The limit is a queue argument rather than a policy,
+        because such a short-lived queue needs no tuning.
+        """
         ...
 
 
 def check_publish(exchange: str, key: str, message: Message, max_body: int) -> None:
     """Reject a message that no bus may publish. Raises `MessageTooLarge` or `AccessRefused`."""
     if len(message.body) > max_body:
-        text = f"publish to {exchange}, key {key}: the body has {len(message.body)} bytes, more than {max_body}"
-        raise MessageTooLarge(f"{text}; publish a reference to the data instead", unsent=message)
+        text = f"publish to {exchange}, key {key}: the body is {len(message.body)} bytes, over the limit of {max_body}"
+        raise MessageTooLarge(f"{text}; publish a reference to the data, or raise [bus] max_body_bytes", unsent=message)
     if not exchange:  # Write permission on the default exchange is write permission on every queue.
         raise AccessRefused(f"publish with key {key}: the default exchange is not allowed", unsent=message)

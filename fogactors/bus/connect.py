@@ -1,4 +1,4 @@
-"""Broker clients by URL."""
+"""Create and close the broker client for a URL."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def create_bus(url: str, name: str, max_payload: int) -> Bus:
     if url.startswith(MEMORY):
         return MemoryBus(embedded_broker(url), name=name, max_body=max_body)
     if not url.startswith(("amqp://", "amqps://")):
-        raise ConfigError("a broker's URL begins with amqp://, amqps:// or memory://")
+        raise ConfigError("the broker URL must start with amqp://, amqps:// or memory://")
     from fogactors.bus.amqp import AmqpBus  # This import is slow, and `memory://` does not need it.
 
     return AmqpBus(url, name=name, max_body=max_body)

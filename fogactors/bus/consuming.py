@@ -1,4 +1,4 @@
-"""An actor that consumes queues: the lower half of executors' commands, reports, dead letters, events and calls."""
+"""The base class of the actors that consume commands, reports, dead letters, events and remote calls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fogactors.core import Actor, Exit
 from fogactors.errors import ActorError, BusError, BusUnavailable
 
 CLOSE_S: Final = 3.0
-"""How long closing the channels may take."""
+"""The timeout for closing the channels, in seconds."""
 FIRST_RETRY_S: Final = 0.1
 MAX_RETRY_S: Final = 5.0
 
@@ -45,20 +45,20 @@ async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s
 
 
 class ConsumerLost(Struct, frozen=True):
-    """The broker took the consumer away."""
+    """A notification that the broker cancelled a consumer or closed its channel."""
 
     queue: str
     reason: str
 
 
 class ConsumerActor(Actor[Any]):
-    """An actor that consumes one queue or several.
+    """An actor that consumes from one or more queues.
 
-    It fails when the broker takes a consumer away, so that its supervisor starts it again. The broker delivers again
-    what it has not settled at its end.
+    The actor fails if it loses a consumer, so that its supervisor restarts it. When it stops, the broker redelivers any
+    messages that it has not settled.
 
     Attributes:
-        bus: the connection.
+        bus: The broker connection.
     """
 
     def __init__(self, bus: Bus) -> None:
@@ -67,7 +67,7 @@ class ConsumerActor(Actor[Any]):
         self.has_lost_consumer = False
 
     async def consume(self, queue: str, take: Callable[[Delivery], None], prefetch: int) -> None:
-        """Subscribe to a queue. `take` gets each delivery at once; it may `put` it into the mailbox."""
+        """Subscribe to a queue. `take` is called immediately for each delivery and may `put` it into the mailbox."""
 
         def on_lost(reason: str) -> None:
             self.has_lost_consumer = True
@@ -76,20 +76,20 @@ class ConsumerActor(Actor[Any]):
         self.consumers.append(await self.bus.consume(queue, take, prefetch=prefetch, on_lost=on_lost))
 
     def put(self, message: object) -> None:
-        """Put a message into the actor's mailbox. When the actor is ending, the broker delivers it again."""
-        with suppress(ActorError):  # not by a ref, which would reach the next incarnation
+        """Put a message into the mailbox. If the actor is stopping, drop the message; the broker will redeliver it."""
+        with suppress(ActorError):  # Sending through a ref could reach the restarted actor instead of this one.
             self.ctx.mailbox.put_nowait(message)
 
     async def handle(self, message: Any) -> None:
         if isinstance(message, ConsumerLost):
             if not self.bus.is_open:
-                return  # the connection is lost, and its link is about to restart this actor
-            text = f"the broker took the consumer of {message.queue} away: {message.reason}"
+                return  # The connection is lost, so this actor is about to be restarted with its link.
+            text = f"lost the consumer of {message.queue}: {message.reason}"
             raise BusUnavailable(f"{self.ctx.path}: {text}")
         await self.on_message(message)
 
     async def on_message(self, message: Any) -> None:
-        """Override to handle the messages that `put` was given."""
+        """Handle a message that was passed to `put`. Subclasses override this method."""
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):

@@ -1,4 +1,4 @@
-"""Where the broker is: a URL with one or several hosts, and which of them to try first."""
+"""Parse a broker URL with one or more hosts, and choose the order in which to try them."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from fogactors.wire.url import with_quoted_login
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _OPTIONS: Final = ("cafile", "capath", "certfile", "keyfile", "no_verify_ssl")
-"""Of TLS, as other clients name them too: with a `certfile` and without a password the certificate is the login. What
-else others take from a URL (heartbeat, timeout) is ours to decide."""
+"""The TLS options that a URL may contain, named as in other AMQP clients. With a `certfile` and no password, the client
+logs in with the certificate. Other common URL options, such as the heartbeat and timeout, are set by fogactors."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """`amqp://user:password@host1:5672,host2,host3/vhost` taken apart. `str()` leaves the password out. `options`: of
-    TLS, such as `?cafile=/run/secrets/ca.pem`."""
+    """A parsed broker URL, such as `amqp://user:password@host1:5672,host2,host3/vhost`.
+
+    `options` holds the TLS options from the query string, such as `?cafile=/run/secrets/ca.pem`. `str()` omits the
+    password.
+    """
 
     scheme: str
     user: str
@@ -33,9 +36,12 @@ class Hosts:
         return f"{self.scheme}://{self.user}@{hosts}/{quote(self.vhost, safe='')}"
 
     def order(self, last_good: int | None, rng: random.Random, *, lost: int | None = None) -> list[int]:
-        """Which to try one after the other: the one that worked last, then the others at random, so that the
-        clients of a broker that died spread over those that are left. The one that was just `lost` comes last: where
-        its machine is gone, asking it first would cost the time that it takes to get no answer."""
+        """Return the host indexes in the order in which to try them.
+
+        The host that worked most recently comes first. The others are shuffled, so that the clients of a failed broker
+        spread across the remaining ones. The host that was just `lost` comes last: if its machine is down, trying it
+        first would waste a connection timeout.
+        """
         rest = [index for index in range(len(self.hosts)) if index not in (last_good, lost)]
         rng.shuffle(rest)
         first = [] if last_good in (None, lost) else [last_good]
@@ -43,14 +49,19 @@ class Hosts:
 
 
 def parse_hosts(url: str) -> Hosts:
-    """Raises `ConfigError` that repeats no part of the URL: what stands in the wrong place may be the password."""
+    """Parse a broker URL.
+
+    Raises:
+        ConfigError: The URL is invalid. The message never quotes the URL, because any misplaced part could be the
+            password.
+    """
     scheme, separator, rest = with_quoted_login(url).partition("://")
     if not separator or scheme not in _PORTS:
-        raise ConfigError("a broker's URL begins with amqp:// or amqps://")
+        raise ConfigError("the broker URL must start with amqp:// or amqps://")
     rest, _, query = rest.partition("?")
     options = tuple(parse_qsl(query, keep_blank_values=True))
     if any(key not in _OPTIONS for key, _ in options):
-        raise ConfigError(f"a broker's URL takes only {', '.join(_OPTIONS)} after the ?")
+        raise ConfigError(f"the broker URL has an unknown option; supported options are {', '.join(_OPTIONS)}")
     netloc, _, path = rest.partition("/")
     login, at, hosts = netloc.rpartition("@")
     user, _, password = login.partition(":") if at else ("guest", "", "guest")
@@ -60,6 +71,6 @@ def parse_hosts(url: str) -> Hosts:
         host = part[1 : part.index("]")] if part.startswith("[") and "]" in part else part.partition(":")[0]
         port = bracket.partition(":")[2]
         if not host or (port and not (port.isdecimal() and 0 < int(port) < 65_536)):
-            raise ConfigError("a broker's URL names its hosts as host or host:port, behind user:password@")
+            raise ConfigError("the broker URL has an invalid host; specify host or host:port after user:password@")
         found.append((host, int(port) if port else _PORTS[scheme]))
     return Hosts(scheme, unquote(user), unquote(password), tuple(found), unquote(path) or "/", options)

@@ -1,5 +1,4 @@
-"""The link to the broker: the one who connects, and whose exit tells everybody behind it that the connection is
-gone."""
+"""The actor that owns a broker connection. It exits when the connection is lost, which restarts its dependents."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ RECONNECT: Final = Backoff(first_s=0.05, max_s=0.25)
 
 OPEN_TIMEOUT_S: Final = 10.0
 POLL_S: Final = 1.0
-"""How often it looks for an alarm."""
+"""Seconds between checks for a broker alarm."""
 
 
 class BusBlocked(Struct, frozen=True, kw_only=True):
@@ -42,14 +41,20 @@ class BusUnblocked(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class LinkState:
-    """`error`: why there is no connection; empty while there is one. It outlives the incarnations of a link."""
+    """The state of a link, which outlives its restarts.
+
+    Attributes:
+        error: The reason why the link is disconnected, or an empty string while it is connected.
+    """
 
     error: str = "not tried yet"
 
 
 def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> ChildSpec:
-    """A link, whose connection is opened anew at the pace of `reconnect`, so that a failover takes no longer than it
-    must. A broker that refuses the login is not knocked at like that: its log would fill for nothing."""
+    """Return the specification of a link that reconnects with the `reconnect` backoff.
+
+    After a rejected login, the link uses its supervisor's slower backoff to avoid flooding the broker's log.
+    """
     known = state or LinkState()
     return ChildSpec(
         id="link",
@@ -61,8 +66,10 @@ def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> C
 
 
 class BusLink(Actor[Any]):
-    """First child under `rest_for_one`. A bus does not reconnect by itself: its restore loop and ours would be two
-    mechanisms for one job, and only ours can restart what stands on the connection."""
+    """The owner of a broker connection, and the first child of a `rest_for_one` supervisor.
+
+    A bus never reconnects automatically, because only the supervisor can also restart the actors that use it.
+    """
 
     def __init__(self, bus: Bus, state: LinkState) -> None:
         self._bus = bus
@@ -94,7 +101,7 @@ class BusLink(Actor[Any]):
                     self._emit_blocked(blocked)
                 await anyio.sleep(POLL_S)
         finally:
-            if blocked:  # what the next connection finds is told then
+            if blocked:  # The next connection reports the alarm again if it is still active.
                 self._emit_blocked(False)
 
     def _emit_blocked(self, blocked: bool) -> None:

@@ -1,5 +1,8 @@
-"""RabbitMQ's management API: the one place that speaks HTTP to the broker. Policies, and the difference between the
-topology that is wanted and the one that is there, which AMQP never tells."""
+"""A client for RabbitMQ's HTTP management API.
+
+This is the only module that uses HTTP to reach the broker. It sets policies and compares the actual topology with the
+expected one, neither of which is possible over AMQP.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,21 @@ from fogactors.wire.definitions import policies, policy_definition, policy_name
 from fogactors.wire.topology import Policy, Queue, Topology
 
 TIMEOUT_S: Final = 10.0
-REPLACE: Final = "the broker refuses to change it (PRECONDITION_FAILED): empty and delete it, then apply again"
-UNBIND: Final = "messages come by it as well: unbind it, or add it to the bindings"
+REPLACE: Final = "the broker cannot change this (PRECONDITION_FAILED): empty and delete it, then apply the topology"
+UNBIND: Final = "this binding also routes messages to the queue: unbind it, or add it to the bindings"
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One thing that is not as the topology says. `what`: `exchange tasks.direct`, `policy fog.dlq` ... `todo`: what an
-    operator has to do, where declaring it again does not mend it. `fatal`: a declare would be refused for it."""
+    """A difference between the expected topology and the broker's actual topology.
+
+    Attributes:
+        what: The item that differs, such as `exchange tasks.direct` or `policy fog.dlq`.
+        wanted: The expected value.
+        found: The actual value.
+        todo: The action that an operator must take if applying the topology again does not fix the difference.
+        fatal: Whether the difference makes the broker reject a declaration.
+    """
 
     what: str
     wanted: str
@@ -33,11 +43,11 @@ class Difference:
     todo: str = ""
     fatal: bool = False
     policy: str = ""
-    """The foreign policy or operator policy that causes it."""
+    """The name of the third-party policy or operator policy that causes the difference."""
 
     @property
     def summary(self) -> str:
-        """Return the difference in words, without what to do."""
+        """A description of the difference, without the suggested fix."""
         return f"{self.what}: wanted {self.wanted}, found {self.found}"
 
     def __str__(self) -> str:
@@ -45,9 +55,11 @@ class Difference:
 
 
 class Management:
-    """One client of the management API. `url`: `http://user:password@host:15672`, or `https` and the options of TLS
-    that a broker's URL takes, `?cafile=/run/ca.pem`. Methods raise `BusUnavailable`, and `AccessRefused` for a wrong
-    password, a missing permission or a certificate that is not trusted."""
+    """A client for the management API.
+
+    Methods raise `BusUnavailable` if the API is unavailable, and `AccessRefused` for a wrong password, a missing
+    permission or an untrusted certificate.
+    """
 
     def __init__(self, client: httpx2.AsyncClient, user: str, vhost: str) -> None:
         self._client = client
@@ -58,9 +70,15 @@ class Management:
     @classmethod
     @asynccontextmanager
     async def open(cls, url: str, vhost: str = "/fog") -> AsyncGenerator[Management]:
-        """Raises `ConfigError` for what is no URL of it."""
+        """Create a client for a URL such as `http://user:password@host:15672`.
+
+        An `https` URL accepts TLS options like those of a broker URL, such as `?cafile=/run/ca.pem`.
+
+        Raises:
+            ConfigError: The URL is invalid.
+        """
         base, user, password = _parsed(url)
-        # trust_env off: a proxy for the world outside is not the way to our own broker.
+        # Disable `trust_env`, because a proxy configured for internet access should not be used to reach the broker.
         login, trusted = httpx2.BasicAuth(user, password), _tls_verify(url)
         async with httpx2.AsyncClient(
             base_url=base, auth=login, timeout=TIMEOUT_S, trust_env=False, verify=trusted
@@ -74,13 +92,14 @@ class Management:
         await self._call("GET", "/api/whoami")
 
     async def nodes(self) -> list[dict[str, Any]]:
-        """Return the members of the cluster, also those that are down. Needs the tag monitoring."""
+        """Return the cluster's nodes, including those that are down. Requires the `monitoring` tag."""
         return await self._call("GET", "/api/nodes", needs="the tag monitoring")
 
     async def permissions(self) -> list[dict[str, Any]]:
-        """Return what each user may do in the virtual host. Needs the tag administrator.
+        """Return each user's permissions in the virtual host. Requires the `administrator` tag.
 
-        A user without any virtual host is listed with empty permissions; users of other virtual hosts are left out.
+        Users without access to any virtual host are listed with empty permissions. Users of other virtual hosts are
+        omitted.
         """
         needs = "the tag administrator"
         rows = await self._call("GET", f"/api/vhosts/{self._vhost}/permissions", needs=needs)
@@ -88,13 +107,12 @@ class Management:
         return [*rows, *({"user": user["name"], "configure": "", "write": "", "read": ""} for user in barred)]
 
     async def apply_policies(self, topology: Topology) -> None:
-        """Set the policy of each queue. Do it before the queue is declared, so that it never lives without its
-        limits."""
+        """Set each queue's policy. Call this before declaring the queues, so that their limits apply from the start."""
         for name, policy in policies(topology):
             await self._call("PUT", f"/api/policies/{self._vhost}/{quote(name, safe='')}", json=policy)
 
     async def diff(self, topology: Topology) -> list[Difference]:
-        """Return what is missing or different. What is there and not in the topology is left out: it is another's."""
+        """Return the missing or different parts of a topology. Other applications' exchanges and queues are ignored."""
         found: list[Difference] = []
         exchanges = {each["name"]: each for each in await self._list("exchanges")}
         for exchange in topology.exchanges:
@@ -116,7 +134,7 @@ class Management:
         ours = {(each.exchange, each.key, each.queue) for each in topology.bindings}
         names = {queue.name for queue in topology.queues}
         for source, key, name in sorted(bound - ours):
-            if source and name in names:  # every queue is bound to the default exchange
+            if source and name in names:  # Skip the default exchange, to which every queue is bound.
                 found.append(Difference(f"binding of {name} to {source}", "none", repr(key), UNBIND))
         return found
 
@@ -130,7 +148,7 @@ class Management:
         return await self._call("GET", f"/api/queues/{self._vhost}/{quote(queue, safe='')}?{query}")
 
     async def consumers(self) -> list[tuple[str, str]]:
-        """Return the queue and the name of the connection of each consumer that the broker's statistics have."""
+        """Return the queue name and connection name of each consumer in the broker's statistics."""
         rows = await self._call("GET", f"/api/vhosts/{self._vhost}/connections?columns=name,user_provided_name")
         names: dict[str, str] = {row["name"]: row.get("user_provided_name") or row["name"] for row in rows}
         return [
@@ -140,7 +158,7 @@ class Management:
         ]
 
     async def create_vhost(self) -> None:
-        """If there is none."""
+        """Create the virtual host if it does not exist."""
         await self._call("PUT", f"/api/vhosts/{self._vhost}", needs="the tag administrator")
 
     async def delete_queue(self, name: str) -> None:
@@ -156,21 +174,21 @@ class Management:
         except httpx2.HTTPError as error:
             reason = f"{type(error).__name__} {error}".strip()
             if "CERTIFICATE_VERIFY_FAILED" in reason:
-                raise AccessRefused(f"{where} shows a certificate that is not trusted: {reason}") from error
+                raise AccessRefused(f"{where} presented an untrusted certificate: {reason}") from error
             raise BusUnavailable(f"{where} cannot be reached: {reason}; is [bus] management_url right?") from error
         text = response.text.strip()[:200]
         if response.status_code == 404 and method == "GET":
-            raise AccessRefused(f"{where} knows no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
+            raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:
-            needs = needs or ("a right password and the tag management" if method == "GET" else "the tag policymaker")
-            raise AccessRefused(f"{where} refuses user {self._user!r} {method} {path}, which needs {needs}: {text}")
+            needs = needs or ("a valid password and the tag management" if method == "GET" else "the tag policymaker")
+            raise AccessRefused(f"{where} denied {method} {path} to user {self._user!r}; it requires {needs}: {text}")
         if response.status_code >= 500:
-            raise BusUnavailable(f"{where} answered {response.status_code} to {method} {path}: {text}")
+            raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
         return response.json() if response.content else None
 
 
 def _parsed(url: str) -> tuple[str, str, str]:
-    """Base URL, user and password."""
+    """Return the base URL, user and password of a management URL."""
     try:
         parts = urlsplit(url)
         port = parts.port or (15671 if parts.scheme == "https" else 15672)
@@ -183,7 +201,7 @@ def _parsed(url: str) -> tuple[str, str, str]:
 
 
 def _tls_verify(url: str) -> ssl.SSLContext | bool:
-    """Return what httpx2 takes as `verify`. Raises `ConfigError` for a file that cannot be used."""
+    """Return the `verify` argument for httpx2. Raises `ConfigError` if a TLS file cannot be loaded."""
     parts = urlsplit(url)
     options = dict(parse_qsl(parts.query))
     if parts.scheme != "https" or not options:
@@ -192,13 +210,13 @@ def _tls_verify(url: str) -> ssl.SSLContext | bool:
         context = ssl.create_default_context(cafile=options.get("cafile"))
         if certificate := options.get("certfile"):
             context.load_cert_chain(certificate, options.get("keyfile"))
-    except OSError as error:  # ssl.SSLError too
-        raise ConfigError(f"[bus] management_url: its TLS files cannot be used: {error}") from error
+    except OSError as error:  # This includes `ssl.SSLError`.
+        raise ConfigError(f"cannot load the TLS files specified in [bus] management_url: {error}") from error
     return context
 
 
 def _entity_differences(what: str, name: str, kind: str, actual: dict[str, Any] | None) -> Iterator[Difference]:
-    """Of a queue or an exchange: what a broker never changes, but refuses a declare for."""
+    """Yield a difference if a queue or exchange is missing, or for each of its immutable properties that differs."""
     if actual is None:
         yield Difference(f"{what} {name}", kind, "none")
         return
@@ -224,10 +242,10 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
     for key in sorted(wanted.keys() | actual.keys()):
         if wanted.get(key) != actual.get(key):
             yield Difference(f"policy {name} {key}", _format(wanted.get(key)), _format(actual.get(key)))
-    # Only one policy applies to a queue: one of somebody else's with a higher priority takes all of our limits away.
+    # Only one policy applies to a queue, so another policy with a higher priority removes all of our limits.
     in_force = max(
         (each for each in policies if _applies(each, queue)),
-        key=lambda each: (each["priority"], each is not ours),  # of equals the broker takes any
+        key=lambda each: (each["priority"], each is not ours),  # The broker breaks ties arbitrarily; assume the worst.
         default=None,
     )
     if in_force is not ours:
@@ -237,7 +255,7 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
 
 
 def _wanted(topology: Topology, name: str) -> Queue | None:
-    """Return a queue as the topology wants it, with the policy of its family if it has none of its own."""
+    """Return the expected definition of a queue, using its family's policy unless it has a dedicated one."""
     own = next((queue for queue in topology.queues if queue.name == name), None)
     families = [family for family in topology.families if name.startswith(family.prefix)]
     if not families or (own is not None and own.policy != Policy()):
@@ -246,12 +264,12 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
 
 
 def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield the limits of a queue, `actual` as the broker lists it, that an operator policy lowers or adds to ours."""
+    """Yield the queue limits that an operator policy lowers or adds. `actual` is the queue as the broker lists it."""
     if not actual.get("operator_policy"):
         return
     wanted, in_force = policy_definition(queue), actual["effective_policy_definition"]
-    todo = f"the operator policy {actual['operator_policy']} says so: ask the broker's administrator to change it"
-    # The operator policy is not the cause of a value that the queue's ordinary policy has, too.
+    todo = f"the operator policy {actual['operator_policy']} sets this: ask the broker's administrator to change it"
+    # If the queue's regular policy has the same value, the operator policy is not the cause.
     ordinary = next((each["definition"] for each in policies if each["name"] == actual.get("policy")), wanted)
     for key in sorted(in_force):
         if in_force[key] not in (wanted.get(key), ordinary.get(key)):
@@ -265,7 +283,7 @@ def _applies(policy: dict[str, Any], queue: Queue) -> bool:
     kind = "streams" if queue.type == "stream" else "quorum_queues"
     try:
         return policy["apply-to"] in ("all", "queues", kind) and re.search(policy["pattern"], queue.name) is not None
-    except re.error:  # the broker's expressions know a little more than ours
+    except re.error:  # RabbitMQ supports some regular expression syntax that Python does not.
         return False
 
 

@@ -17,7 +17,7 @@ PREFETCH: Final = 1000
 
 
 class PendingRequest(Protocol):
-    """A request that awaits replies. `on_lost` means that no more can arrive."""
+    """A request that awaits replies. `on_lost` is called when no more replies can arrive."""
 
     def on_reply(self, delivery: Delivery, /) -> None: ...
     def on_lost(self, reason: str, /) -> None: ...
@@ -63,7 +63,7 @@ class ReplyQueue(Generic[R]):
         return f"{self._id}-{next(self._numbers):x}"
 
     async def open(self) -> None:
-        """Declare and consume the queue, unless it is open. Raises `BusError`."""
+        """Declare the queue and start consuming, unless it is already open. Raises `BusError`."""
         async with self._lock:
             if self.is_open:
                 return

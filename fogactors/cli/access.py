@@ -1,4 +1,4 @@
-"""`fogactors access`: print the users' permissions at the broker and in Redis. Asks neither, and prints no password."""
+"""`fogactors access`: print each user's broker and Redis permissions. It runs offline and never prints passwords."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from fogactors.config.settings import users_of
 from fogactors.errors import ConfigError
 from fogactors.wire.access import User, is_on_broker, permissions, redis_acl, redis_rules, tags
 
-access = typer.Typer(help="Print the permissions of all users, and Redis' ACL file.", no_args_is_help=True)
+access = typer.Typer(help="Print user permissions and the Redis ACL file.", no_args_is_help=True)
 
 
 @access.command()
 def show(json: Json = False) -> None:
-    """Show what each user of actors.toml (table users) may do at the broker and in Redis."""
+    """Show the broker and Redis permissions of each user in the users table of actors.toml."""
     settings = load_settings()
     tiers = [tier.name for tier in settings.tiers]
     rows = [_row(user, tiers) for user in users_of(settings)]
@@ -24,7 +24,7 @@ def show(json: Json = False) -> None:
         print_json(rows)
         return
     for row in rows:
-        print(f"{row['user']}: {', '.join(row['roles'])}" + ("" if row["password"] else " (no password: not made)"))
+        print(f"{row['user']}: {', '.join(row['roles'])}" + ("" if row["password"] else " (no password: not created)"))
         for key in ("tags", "configure", "write", "read", "redis"):
             if row[key]:
                 print(f"  {key:<9}  {', '.join(row[key]) if key == 'tags' else row[key]}")
@@ -35,12 +35,12 @@ def show(json: Json = False) -> None:
 
 @access.command("redis-acl")
 def acl() -> None:
-    """Print Redis' ACL file: all users with a password, which is hashed.
+    """Print a Redis ACL file with every user that has a password.
 
-    The default user is off."""
+    Passwords are hashed, and the default user is disabled."""
     users = users_of(load_settings())
     if not any(user.sha256 for user in users):
-        text = "no user of [users] has a password, so nobody could log in; set FOGACTORS_USERS__<NAME>__PASSWORD_FILE"
+        text = "no user in [users] has a password, so all logins would fail; set FOGACTORS_USERS__<NAME>__PASSWORD_FILE"
         raise ConfigError(text)
     print(redis_acl(users), end="")
 

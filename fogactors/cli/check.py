@@ -45,7 +45,7 @@ def check(
     json: Json = False,
     values: Annotated[bool, typer.Option("--values", help="Also print every value and its source.")] = False,
 ) -> None:
-    """Report conflicting settings, and tasks, handlers, calls and schedules that can never run."""
+    """Find conflicting settings, and tasks, handlers, calls and schedules that can never run."""
     settings = load_settings(imports)
     findings = find(settings)
     findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
@@ -71,15 +71,15 @@ def check(
 
 @in_loop
 async def tree(
-    role: Annotated[str | None, typer.Argument(metavar="[ROLE]", help="Only this role's trees.")] = None,
-    live: Annotated[bool, typer.Option("--live", help="Ask the running processes for state and restarts.")] = False,
+    role: Annotated[str | None, typer.Argument(metavar="[ROLE]", help="Show only this role's trees.")] = None,
+    live: Annotated[bool, typer.Option("--live", help="Show the state and restarts of running processes.")] = False,
     node: NodeOption = None,
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> int:
-    """Print the supervision tree: strategies, restarts and time limits, or the live state."""
+    """Show the supervision tree with its restart strategies and timeouts, or its live state."""
     if role is not None and role not in ROLES:
-        raise ConfigError(f"there is no role {role!r}; the roles are: {', '.join(ROLES)}")
+        raise ConfigError(f"unknown role {role!r}; the roles are: {', '.join(ROLES)}")
     if live:
         return await _live(node, role, wait, json)
     async with connect(load_settings(), "tree") as clients:  # The tree is not started, so no connection is opened.

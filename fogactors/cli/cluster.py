@@ -1,4 +1,4 @@
-"""`fogactors cluster`: decisions about the broker cluster that only a person can make. Runs on a sentinel's host."""
+"""`fogactors cluster`: broker cluster operations that need an operator's decision. Run it on a sentinel's host."""
 
 from __future__ import annotations
 
@@ -39,19 +39,19 @@ async def recover(
     lost: Annotated[
         list[str] | None,
         typer.Option(
-            "--lost", metavar="NODE", help="A node whose data is lost for good, if it cannot report that itself."
+            "--lost", metavar="NODE", help="A node that has permanently lost its data and cannot report the loss."
         ),
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> int:
-    """Continue with only this node's data, after a majority of the brokers has lost its data for good.
+    """Rebuild the cluster from this node after a majority of the brokers have permanently lost their data.
 
-    Run it on the node that has kept its data. It does nothing while a majority may come back."""
+    Run this command on the node that still has its data. It does nothing if a majority could still recover."""
     settings = load_settings()
     config = settings.cluster
     if config.node not in config.nodes:
         raise ConfigError(
-            "[cluster] nodes does not name this node; run this in the container of the broker that is left"
+            "[cluster] nodes does not include this node; run this command in the container of the surviving broker"
         )
     abandoned = frozenset(node_name(each) for each in lost or ())
     if unknown := sorted(abandoned - {*config.peers}):
@@ -63,17 +63,17 @@ async def recover(
         print_stderr(f"cannot recover: {reason}")
         return EXIT_REJECTED
     others = ", ".join(config.peers)
-    print(f"{config.node} becomes a cluster of its own with the data that it has; {others} join it as blank nodes.")
-    print("Messages that only they had are lost, and so are those that were confirmed before they reached this node.")
+    print(f"{config.node} will form a new cluster from its current data; {others} will join it as blank nodes.")
+    print("Messages stored only on those nodes will be lost, including confirmed ones that had not reached this node.")
     if not yes and not typer.confirm("Recover?"):
         return EXIT_REJECTED
     data.mark("recover", *sorted(abandoned))
     with anyio.move_on_after(DONE_S):
-        while data.marked("recover"):  # noqa: ASYNC110 - the sentinel is another process
+        while data.marked("recover"):  # noqa: ASYNC110 - The sentinel runs in another process.
             await anyio.sleep(1.0)
-        print("recovered; the other nodes join by themselves")
+        print("recovered; the other nodes will join automatically")
         return 0
-    print_stderr(f"not recovered within {DONE_S:g} s; the sentinel of {config.node} goes on with it, see its log")
+    print_stderr(f"not recovered within {DONE_S:g} s; the sentinel on {config.node} is still trying, so check its log")
     return EXIT_REJECTED
 
 
@@ -82,14 +82,14 @@ async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, a
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
     try:
         members = (await ctl.status()).members
-    except CtlFailed:  # without a majority it may not answer
+    except CtlFailed:  # The broker may not respond without a majority.
         members = frozenset[str]()
     peers = await inspect_peers(ctl, config.peers, config.epmd_port)
     try:
         async with connect(settings, "recover") as clients:
             store = await clients.open_store()
             blank = {peer.name for peer in peers if await store.holder(blank_lease(peer.name)) == peer.name}
-    except StoreError:  # Redis may be lost as well; then --lost says it
+    except StoreError:  # Redis may be lost too. In that case, the operator lists the blank nodes with --lost.
         blank = set[str]()
     return View(
         node=config.node,

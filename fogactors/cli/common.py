@@ -1,4 +1,4 @@
-"""Global options, settings, arguments, output, and a way to run coroutines, for all commands."""
+"""Helpers that all commands share: global options, settings, argument parsing, output and running coroutines."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ P = ParamSpec("P")
 
 @dataclass(slots=True)
 class _State:
-    """The options before the command."""
+    """The global options, which precede the command name."""
 
     config: Path | None = None
     debug: bool = False
@@ -36,31 +36,31 @@ class _State:
 state = _State()
 
 Imports = Annotated[
-    list[str] | None, typer.Option("--import", "-i", metavar="MODULE", help="A module that defines tasks; repeatable.")
+    list[str] | None, typer.Option("--import", "-i", metavar="MODULE", help="Import a task module; repeatable.")
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Arguments = Annotated[
-    list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", help="Arguments; a value is JSON, or else text.")
+    list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", help="Task arguments, as JSON values or plain text.")
 ]
-ArgumentsJson = Annotated[str | None, typer.Option("--args", metavar="JSON", help="All arguments as one object.")]
-OutFile = Annotated[Path | None, typer.Option("--out", "-o", metavar="FILE", help="Instead of standard output.")]
+ArgumentsJson = Annotated[str | None, typer.Option("--args", metavar="JSON", help="All arguments as a JSON object.")]
+OutFile = Annotated[Path | None, typer.Option("--out", "-o", metavar="FILE", help="Write to a file instead of stdout.")]
 
 
 def load_settings(
     imports: list[str] | None = None, urls: Mapping[str, str | None] | None = None, *, is_client: bool = True
 ) -> Settings:
-    """Load `--config`, or `actors.toml` in this folder, or the defaults. Raises `ConfigError`.
+    """Load settings from `--config`, from `./actors.toml` or from the defaults. Raises `ConfigError`.
 
     Args:
-        imports: More modules of tasks.
-        urls: `bus` and `store` to their URLs from the command line.
-        is_client: whether to use the broker that `FOGACTORS_URL` names.
+        imports: Additional task modules.
+        urls: The URLs from the command line, under the keys `bus` and `store`.
+        is_client: Whether to use the broker that `FOGACTORS_URL` specifies.
     """
     env = with_urls(os.environ, **(urls or {}))
     if not is_client:
         env.pop(URL_VARIABLE, None)
     settings = load(state.config, env, default_ok=True)
-    # Task modules may lie in the current folder, which only `python -m` searches by itself.
+    # Task modules may be in the current directory, which is on `sys.path` by default only with `python -m`.
     if "" not in sys.path:
         sys.path.insert(0, "")
     if imports:
@@ -70,15 +70,19 @@ def load_settings(
 
 
 def remote_settings(imports: list[str] | None = None) -> Settings:
-    """Load settings as `load_settings` does, for a command that asks a broker: the one that they name, or that of the
-    project's `fogactors up`. Raises `ConfigError`, and `BusUnavailable` if that instance is stopped."""
+    """Load settings for a command that connects to the configured broker or to the project's `fogactors up`.
+
+    Raises:
+        ConfigError: The settings are invalid, or there is no broker to connect to.
+        BusUnavailable: The project's `fogactors up` is stopped.
+    """
     settings = load_settings(imports)
     if settings.is_unconfigured and (link := find_for_command()):
         return with_instance(settings, use(link).url)
     if settings.bus.is_embedded:
         raise ConfigError(
-            "there is no broker to ask: [bus] url is memory://, and no `fogactors up` runs; start one, or name a "
-            "RabbitMQ, amqp://..."
+            "no broker to connect to: [bus] url is memory:// and `fogactors up` is not running; start it, or set "
+            "[bus] url to a RabbitMQ URL (amqp://...)"
         )
     return settings
 
@@ -112,12 +116,12 @@ def with_discovered(settings: Settings, service: str = "") -> Settings:
 
 
 def run(main: Callable[[], Awaitable[int]]) -> NoReturn:
-    """Run a command's coroutine and leave with its exit code."""
+    """Run a command's coroutine and exit with the code that it returns."""
     raise typer.Exit(boot.run(main, debug=state.debug))
 
 
 def in_loop(command: Callable[P, Awaitable[int]]) -> Callable[P, NoReturn]:
-    """Turn a coroutine function into a command, which exits with its result."""
+    """Turn a coroutine function into a command whose exit code is the function's return value."""
 
     @wraps(command)
     def run_command(*args: P.args, **kwargs: P.kwargs) -> NoReturn:
@@ -130,18 +134,18 @@ def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]
     """Return the arguments of a task from `KEY=VALUE` or `--args`. Raises `ConfigError`."""
     if whole is not None:
         if pairs:
-            raise ConfigError("give the arguments as KEY=VALUE or with --args, not both")
+            raise ConfigError("specify the arguments either as KEY=VALUE or with --args, not both")
         try:
-            return msgspec.json.decode(whole, type=dict[str, msgspec.Raw])  # raw: numbers may have more than 64 bits
+            return msgspec.json.decode(whole, type=dict[str, msgspec.Raw])  # `Raw` preserves numbers beyond 64 bits.
         except msgspec.ValidationError:
             raise ConfigError('--args must be a JSON object, e.g. \'{"path": "a.bin"}\'') from None
         except msgspec.DecodeError as error:
-            raise ConfigError(f"--args is not JSON: {error}") from error
+            raise ConfigError(f"--args is not valid JSON: {error}") from error
     values: dict[str, Any] = {}
     for pair in pairs or ():
         key, separator, text = pair.partition("=")
         if not separator or not key:
-            raise ConfigError(f"an argument is KEY=VALUE, got {pair!r}")
+            raise ConfigError(f"arguments must have the form KEY=VALUE, got {pair!r}")
         try:
             values[key] = msgspec.json.decode(text)
         except msgspec.DecodeError:
@@ -151,7 +155,7 @@ def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]
 
 @contextmanager
 def output_file(out: Path) -> Generator[Callable[[bytes], None]]:
-    """Open the file of `--out` and provide a function that writes a line. Both raise `ConfigError`."""
+    """Open the `--out` file and yield a function that writes a line. I/O errors are raised as `ConfigError`."""
 
     def write_error(error: OSError) -> ConfigError:
         return ConfigError(f"--out {out} cannot be written: {error.strerror or error}")
@@ -173,7 +177,7 @@ def output_file(out: Path) -> Generator[Callable[[bytes], None]]:
 
 
 def print_line(text: str) -> None:
-    """Print a line of output, with control characters escaped: it may contain text from anybody."""
+    """Print a line of output. Control characters are escaped because the text may be untrusted."""
     print(printable(text))
 
 
@@ -183,7 +187,7 @@ def print_stderr(text: str) -> None:
 
 
 def print_json(value: Any) -> None:
-    """Print a value as JSON, indented."""
+    """Print a value as indented JSON."""
     print(printable_json(msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()))
 
 

@@ -1,4 +1,4 @@
-"""Commands to running roles, `fogactors ping`, `pause`, `resume` and `drain`, and about tasks, `cancel` and `where`."""
+"""Commands for running roles (`ping`, `pause`, `resume` and `drain`) and for tasks (`cancel` and `where`)."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_CANCELLED: Final = 1
 CONCURRENCY: Final = 100
-"""Tasks that are cancelled at the same time; each may wait a second for its executor."""
+"""The number of tasks to cancel concurrently. Each cancellation may wait a second for the task's executor."""
 
-NodeOption = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Only the roles of this node.")]
+NodeOption = Annotated[str | None, typer.Option("--node", metavar="NODE", help="Select only the roles on this node.")]
 RoleOption = Annotated[
     str | None,
-    typer.Option("--role", metavar="ROLE", help="Only this role, e.g. tier-executor or tier-executor-light."),
+    typer.Option("--role", metavar="ROLE", help="Select only this role, such as tier-executor or tier-executor-light."),
 ]
 QueueOption = Annotated[
     list[str] | None,
     typer.Option("--queue", metavar="NAME", help="A task queue, or a pattern such as 'work.shop*'; repeatable."),
 ]
-WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", help="How long to collect answers.")]
+WaitOption = Annotated[float, typer.Option("--wait", metavar="SECONDS", help="How long to wait for replies.")]
 
 
 def ping(
     node: NodeOption = None, role: RoleOption = None, wait: WaitOption = COMMAND_WAIT_S, json: Json = False
 ) -> None:
-    """List the roles that answer.
+    """Ping the running roles and list those that reply.
 
-    Exits 1 when none does."""
+    Exits 1 if no role replies."""
     _command("ping", node, role, wait, json)
 
 
@@ -52,9 +52,9 @@ def pause(
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
-    """Pause executors, or queues: running tasks finish, and no others start.
+    """Pause executors or queues. Running tasks finish, but no new tasks start.
 
-    The pause of an executor ends with `resume`, or with its process; that of a queue only with `resume --queue`."""
+    An executor stays paused until `resume` or a restart. A queue stays paused until `resume --queue`."""
     if queue:
         _set_paused(queue, node or role, json, paused=True)
     _command("pause", node, role, wait, json)
@@ -67,7 +67,7 @@ def resume(
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
-    """Resume paused executors, or queues."""
+    """Resume paused executors or queues."""
     if queue:
         _set_paused(queue, node or role, json, paused=False)
     _command("resume", node, role, wait, json)
@@ -75,16 +75,16 @@ def resume(
 
 @in_loop
 async def _set_paused(patterns: list[str], executors: str | None, json: bool, *, paused: bool) -> int:
-    from fogactors.ops.queues import read_queues, set_paused  # here, for what the client of the management API costs
+    from fogactors.ops.queues import read_queues, set_paused  # The management API client is slow to import.
 
     if executors:
-        raise ConfigError("a queue is paused for all executors; give --queue without --node and --role")
+        raise ConfigError("--queue applies to all executors, so it cannot be combined with --node or --role")
     done = "paused" if paused else "resumed"
     async with connect(remote_settings(), "pause") as clients:
         names = [each.name for each in (await read_queues(clients, patterns)).queues if each.has_tasks]
         if not names:
             raise ConfigError(
-                f"there is no task queue {' or '.join(patterns)}; `fogactors queues --all` lists the queues"
+                f"no task queue matches {' or '.join(patterns)}; run `fogactors queues --all` to list the queues"
             )
         store, bus = await clients.open_store(), await clients.open_bus()
         await set_paused(store, CommandClient(bus), names, paused=paused)
@@ -93,12 +93,12 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
 
 
 def drain(
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node whose processes are to end.")],
+    node: Annotated[str, typer.Argument(metavar="NODE", help="The node whose processes should stop.")],
     role: RoleOption = None,
     wait: WaitOption = COMMAND_WAIT_S,
     json: Json = False,
 ) -> None:
-    """Drain the processes of a node and end them with exit code 0, as SIGTERM does."""
+    """Drain a node's processes and stop them with exit code 0, as SIGTERM does."""
     _command("drain", node, role, wait, json)
 
 
@@ -116,20 +116,20 @@ async def ask_roles(command: Command, node: str | None, role: str | None, wait_s
 
 
 def print_replies(replies: list[ControlReply], *, json: bool) -> None:
-    """Print a row for each role that has answered."""
+    """Print a row for each role that replied."""
     if json:
         print_json(replies)
         return
     if not replies:
-        print_stderr("nobody answered; do the roles run on this broker?")
+        print_stderr("no replies received; check that the roles are running and connected to this broker")
         return
-    table = PlainTable("node", "role", "answer")
+    table = PlainTable("node", "role", "reply")
     for reply in replies:
         table.add_row(reply.node, reply.role, reply.error or "ok")
     create_console().print(table)
 
 
-# -- tasks
+# -- Tasks
 
 
 @asynccontextmanager
@@ -143,12 +143,12 @@ async def _tracker() -> AsyncGenerator[Tracker]:
 
 @in_loop
 async def cancel(
-    ids: Annotated[list[str], typer.Argument(metavar="ID...", help="Ids of tasks.")],
+    ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The IDs of the tasks to cancel.")],
     json: Json = False,
 ) -> int:
-    """Cancel tasks, queued or running.
+    """Cancel queued or running tasks.
 
-    Exits 1 when one had ended already, or cannot be cancelled."""
+    Exits 1 if a task has already finished or cannot be cancelled."""
     found: dict[str, Cancellation] = {}
     errors: list[Exception] = []
     limit = anyio.CapacityLimiter(CONCURRENCY)
@@ -157,7 +157,7 @@ async def cancel(
         async with limit:
             try:
                 found[id_] = await tracker.cancel(id_)
-            except (BusError, StoreError) as error:  # the other tasks are cancelled all the same
+            except (BusError, StoreError) as error:  # Continue to cancel the other tasks.
                 errors.append(error)
 
     async with _tracker() as tracker, anyio.create_task_group() as tasks:
@@ -177,10 +177,12 @@ def _cancelled(each: Cancellation) -> str:
 
 @in_loop
 async def where(
-    id: Annotated[str, typer.Argument(metavar="ID", help="A task's id.")],  # noqa: A002
+    id: Annotated[str, typer.Argument(metavar="ID", help="The task ID.")],  # noqa: A002
     json: Json = False,
 ) -> int:
-    """Show a task's state: finished, running (where, since when), queued or unknown."""
+    """Show a task's status: finished, running, queued or unknown.
+
+    For a running task, the output includes the worker and the start time."""
     async with _tracker() as tracker:
         found = await tracker.where(id)
     print_result(json, found, _found(found))

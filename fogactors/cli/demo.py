@@ -1,4 +1,4 @@
-"""`fogactors demo`: run the main job on real files, on the embedded bus or on a RabbitMQ, and print a report."""
+"""`fogactors demo`: process real files on the embedded broker or on RabbitMQ, and print a report."""
 
 from __future__ import annotations
 
@@ -40,32 +40,32 @@ EXIT_LOST: Final = 1
 
 def demo(
     path: Annotated[
-        Path | None, typer.Argument(metavar="[PATH]", help="A folder of files; by default Python's standard library.")
+        Path | None, typer.Argument(metavar="[PATH]", help="The input directory; defaults to the standard library.")
     ] = None,
     out: Annotated[
         Path | None, typer.Option("--out", "-o", metavar="FILE", help="Write each task's result as a line of JSON.")
     ] = None,
-    limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="At most this many files.")] = None,
+    limit: Annotated[int | None, typer.Option(min=1, metavar="N", help="Process at most N files.")] = None,
     amqp: Annotated[
-        str | None, typer.Option("--amqp", metavar="URL", help="Use this RabbitMQ, and executors in processes.")
+        str | None, typer.Option("--amqp", metavar="URL", help="Use this RabbitMQ, with executors in subprocesses.")
     ] = None,
-    redis: Annotated[str | None, typer.Option("--redis", metavar="URL", help="The Redis for --amqp.")] = None,
+    redis: Annotated[str | None, typer.Option("--redis", metavar="URL", help="The Redis to use with --amqp.")] = None,
     workers: Annotated[
         bool,
         typer.Option(
             "--workers/--no-workers",
-            help="--no-workers: use running executors, which import fogactors.demo.work and see the same files.",
+            help="Start executors, or use running ones that import fogactors.demo.work and can read the same files.",
         ),
     ] = True,
     no_live: Annotated[bool, typer.Option("--no-live", help="Print progress as lines instead of bars.")] = False,
     json: Json = False,
 ) -> None:
-    """Run three tasks for each file of a folder, in the light, medium and heavy tiers.
+    """Run a demo with a light, a medium and a heavy task for each file in a directory.
 
-    Exits 1 when a task was lost or not run. A failed task has a result, so it is not lost."""
+    Exits 1 if a task was lost or not run. A failed task has a result, so it does not count as lost."""
     settings = checked_settings(urls={"bus": amqp, "store": redis})
     if not workers and settings.bus.is_embedded:
-        raise ConfigError("--no-workers needs executors that run at a RabbitMQ; name it with --amqp")
+        raise ConfigError("--no-workers requires executors that are connected to RabbitMQ; specify its URL with --amqp")
     found = scan(path, limit=limit, leave_out=() if out is None else (out.resolve(),))
     with ExitStack() as stack:
         write = None if out is None else stack.enter_context(output_file(out))
@@ -91,7 +91,7 @@ async def run_demo(
     events, ledger = Events(), Ledger(found, tuple(tier.name for tier in settings.tiers))
     stopping = Stopping(settings.shutdown.timeout_s, events)
     embedded = settings.bus.is_embedded
-    # After a stop running tasks get half of the time that the executors' own drain leaves.
+    # On shutdown, running tasks get half of the time that remains after reserving the executors' drain period.
     grace_s = (settings.shutdown.timeout_s - settings.executor.drain_s) / 2
     log_format = "json" if settings.log.format == "json" else "text"  # People read this output even in a pipe.
     with JobProgress(ledger, create_console(stderr=True), plain=no_live) as progress:
@@ -100,7 +100,7 @@ async def run_demo(
         Log().attach(events, exclude=(TaskDeadLettered,))  # The report lists failed tasks.
         async with (
             background(stopping.watch_signals),
-            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # it needs locks
+            _journal() if embedded and sys.platform != "win32" else nullcontext() as journal,  # It needs file locks.
             Program.start(
                 settings,
                 WORK if embedded else (),
@@ -132,17 +132,17 @@ async def run_demo(
 
 @asynccontextmanager
 async def _journal() -> AsyncGenerator[Journal]:
-    """Keep messages and results on disk until the end, as `fogactors up` does."""
+    """Open a temporary journal, so that messages and results are written to disk as in `fogactors up`."""
     with TemporaryDirectory(prefix="fogactors-demo-") as folder:
         async with Journal.open(Path(folder)) as journal:
             yield journal
 
 
-# -- the report
+# -- Report
 
 
 def _summary(ledger: Ledger, *, seconds: float, stopped: bool) -> dict[str, Any]:
-    """Return all figures as data. Tasks without a result are `not_run` after a stop, and otherwise `lost`."""
+    """Return the report's statistics. Tasks without a result count as `not_run` if stopped, and otherwise as `lost`."""
     found, missing = ledger.found, ledger.missing
     return {
         "path": path_text(found.root),
@@ -179,7 +179,7 @@ def _percentile(values: Sequence[float], percent: int) -> float:
 
 
 def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any]) -> None:
-    """Print the results, and the summary last, where the user sees it."""
+    """Print the results. The summary comes last so that it stays on the screen."""
     largest = PlainTable("largest", "size", "sha256", numbers=("size",))
     for size, path, sha256 in sorted(ledger.largest, reverse=True):
         largest.add_row(_short(path), decimal(size), sha256[:16])
@@ -207,7 +207,7 @@ def _print_report(console: Console, ledger: Ledger, figures: dict[str, Any]) -> 
     _print_failures(console, ledger)
     for line in ledger.found.unreadable:
         console.print(f"not listed: {printable(line)}", style="yellow")
-    size, speed = decimal(figures["bytes"]), f"{figures['seconds']:.1f} s ({figures['tasks_per_s']:.0f} a second)"
+    size, speed = decimal(figures["bytes"]), f"{figures['seconds']:.1f} s ({figures['tasks_per_s']:.0f} per second)"
     console.print(f"{figures['files']:,} files, {size}, {figures['tasks']:,} tasks in {speed}")
     outcomes = f"{figures['succeeded']:,} succeeded, {figures['failed']:,} failed, {figures['lost']:,} lost"
     if figures["stopped"]:
@@ -239,7 +239,7 @@ def _print_failures(console: Console, ledger: Ledger) -> None:
 
 
 def _short(path: str, width: int = 44) -> Text:
-    """Cut the beginning of a long path, because its end says more."""
+    """Truncate a long path at the start, because the end is more informative."""
     return Text(path if len(path) <= width else "..." + path[3 - width :])
 
 

@@ -48,28 +48,28 @@ from fogactors.wire.codec import encode
 
 EXIT_FAILED: Final = 1
 LAG_S: Final = 3.0
-"""Seconds that `list` waits for the broker, which it only asks whether the list is up to date."""
+"""Seconds that `list` waits for the broker, which it needs only to check that the index is up to date."""
 _UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter; a task's is the task's id.")]
-Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Which letters; or filters, or --all.")]
-AllOption = Annotated[bool, typer.Option("--all", help="All that are parked.")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="The dead letter's ID. For a task, this is the task ID.")]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Dead letter IDs. Or use filters or --all.")]
+AllOption = Annotated[bool, typer.Option("--all", help="Select all dead letters in the parked state.")]
 ReasonFilter = Annotated[
     list[str] | None,
-    typer.Option("--reason", metavar="REASON", help=f"With this reason; repeatable: {', '.join(get_args(Reason))}."),
+    typer.Option("--reason", metavar="REASON", help=f"Filter by reason; repeatable: {', '.join(get_args(Reason))}."),
 ]
 TaskFilter = Annotated[
-    str | None, typer.Option("--task", metavar="NAME", help="Of this task, or a pattern such as 'shop.*'.")
+    str | None, typer.Option("--task", metavar="NAME", help="Filter by task name, or by a pattern such as 'shop.*'.")
 ]
-QueueFilter = Annotated[str | None, typer.Option("--queue", metavar="NAME", help="From this queue, or a pattern.")]
+QueueFilter = Annotated[str | None, typer.Option("--queue", metavar="NAME", help="Filter by queue name or pattern.")]
 OlderThan = Annotated[
-    str | None, typer.Option("--older-than", metavar="AGE", help="Given up on longer ago: 30s, 5m, 2h, 3d.")
+    str | None, typer.Option("--older-than", metavar="AGE", help="Filter by minimum age, such as 30s, 5m, 2h or 3d.")
 ]
-NewerThan = Annotated[str | None, typer.Option("--newer-than", metavar="AGE", help="Given up on since then.")]
+NewerThan = Annotated[str | None, typer.Option("--newer-than", metavar="AGE", help="Filter by maximum age.")]
 State = Literal["parked", "replayed", "all"]
-StateFilter = Annotated[State, typer.Option("--state", help="In this state.")]
-Limit = Annotated[int | None, typer.Option("--limit", min=1, metavar="N", help="At most this many, the oldest first.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Only list the letters.")]
+StateFilter = Annotated[State, typer.Option("--state", help="Filter by state.")]
+Limit = Annotated[int | None, typer.Option("--limit", min=1, metavar="N", help="Select at most N, oldest first.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="List the selected dead letters without changing them.")]
 
 dlq = typer.Typer(help="List, show, replay, edit, purge and export dead letters.", no_args_is_help=True)
 
@@ -86,22 +86,22 @@ async def list_(
     limit: Limit = None,
     json: Json = False,
 ) -> int:
-    """List dead letters, the oldest first.
+    """List dead letters, oldest first.
 
-    Warns when no dlq-reaper keeps the list up to date."""
+    Prints a warning if no dlq-reaper is running to keep the list up to date."""
     chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     settings = remote_settings()
     async with connect(settings, "dlq") as clients:
         store = await clients.open_store()
         found = await _print_found(store, chosen, json)
         if not found and not json:
-            print_stderr("no dead letters here")
+            print_stderr("no dead letters found")
         try:
             with anyio.fail_after(LAG_S):
                 await _warn_of_lag(Operator(await clients.open_bus(), store))
-        except (BusError, TimeoutError) as error:  # the list is printed, but may lack the newest letters
+        except (BusError, TimeoutError) as error:  # The list was printed, but the newest entries may be missing.
             print_stderr(
-                f"cannot ask the broker whether dlq-reaper brings this list up to date: {str(error) or 'no answer'}"
+                f"cannot check with the broker whether dlq-reaper is updating this list: {str(error) or 'no response'}"
             )
     return 0
 
@@ -110,15 +110,15 @@ async def list_(
 @in_loop
 async def show(
     id: Id,  # noqa: A002
-    raw: Annotated[bool, typer.Option("--raw", help="Write the body's bytes and nothing else.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print only the raw bytes of the body.")] = False,
     history: Annotated[
-        bool, typer.Option("--history", help="Also everything that happened to it; reads the whole stream.")
+        bool, typer.Option("--history", help="Include the dead letter's history. This reads the whole stream.")
     ] = False,
     json: Json = False,
 ) -> int:
-    """Show a dead letter: why, where, when, the traceback and the body.
+    """Show a dead letter's reason, origin, times, traceback and body.
 
-    Exits 1 when its body is gone."""
+    Exits 1 if the body is no longer available."""
     async with _operator(remote_settings()) as operator:
         entry, dead_letter = await operator.get(id), None
         try:
@@ -148,14 +148,14 @@ def replay(
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
     limit: Limit = None,
-    rate: Annotated[float, typer.Option(min=0, metavar="N", help="At most N in a second; 0: no limit.")] = 100.0,
-    again: Annotated[bool, typer.Option("--again", help="Also letters that were replayed already.")] = False,
+    rate: Annotated[float, typer.Option(min=0, metavar="N", help="Replays per second; 0 means no limit.")] = 100.0,
+    again: Annotated[bool, typer.Option("--again", help="Include dead letters that were already replayed.")] = False,
     dry_run: DryRun = False,
     json: Json = False,
 ) -> None:
-    """Publish messages again, each to the queue that it came from.
+    """Republish dead letters to their original queues.
 
-    Exits 1 when one cannot be published. After an interruption the same command continues with the rest."""
+    Exits 1 if a message cannot be published. If the command is interrupted, run it again to continue."""
     states = "all" if again else "parked"
     chosen = select("replay", ids, everything, reason, task, queue, older_than, newer_than, state=states, limit=limit)
     settings = remote_settings()
@@ -169,13 +169,13 @@ def edit(
     id: Id,  # noqa: A002
     arguments: Arguments = None,
     args: ArgumentsJson = None,
-    replay: Annotated[bool, typer.Option("--replay", help="Then replay it.")] = False,
+    replay: Annotated[bool, typer.Option("--replay", help="Replay the task after editing it.")] = False,
     imports: Imports = None,
     json: Json = False,
 ) -> None:
-    """Change the arguments of a task that was given up on: some, all, or in $EDITOR.
+    """Edit the arguments of a dead-lettered task, on the command line or in $EDITOR.
 
-    Arguments that do not fit the task's types are refused, and change nothing."""
+    If the arguments do not match the task's parameter types, they are rejected and nothing is changed."""
     settings, values = remote_settings(imports), task_arguments(arguments, args)
     if args is not None:
         change: Change = lambda task: msgspec.json.encode(values)  # noqa: E731
@@ -184,7 +184,7 @@ def edit(
     elif sys.stdin.isatty() and sys.stdout.isatty():
         change = in_editor
     else:
-        raise ConfigError("dlq edit: give the arguments as KEY=VALUE or with --args; an editor needs a terminal")
+        raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
     # Prompts run outside the event loop, which they would block. In a thread they would ignore Ctrl-C.
@@ -203,13 +203,13 @@ def purge(
     newer_than: NewerThan = None,
     state: StateFilter = "parked",
     limit: Limit = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     dry_run: DryRun = False,
     json: Json = False,
 ) -> None:
-    """Remove dead letters from the list for good.
+    """Permanently remove dead letters from the list.
 
-    Their bodies stay in the stream until its retention is over."""
+    Their bodies remain in the stream until its retention period expires."""
     chosen = select("purge", ids, everything, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     settings = remote_settings()
     if dry_run:
@@ -218,7 +218,7 @@ def purge(
         if not sys.stdin.isatty():
             raise ConfigError("dlq purge: cannot ask for confirmation without a terminal; use --yes")
         total = run_loop(lambda: _count(settings, chosen))
-        text = f"Purge {total} dead letters? Their bodies stay in the stream until its retention is over."
+        text = f"Purge {total} dead letters? Their bodies remain in the stream until its retention period expires."
         typer.confirm(text, abort=True)
     run_main(lambda: _act(settings, chosen, "purged", lambda operator: operator.purge(chosen), json))
 
@@ -236,9 +236,9 @@ def export(
     limit: Limit = None,
     out: OutFile = None,
 ) -> None:
-    """Write dead letters as lines of JSON, as they are in the stream, with the body in base64.
+    """Export dead letters as JSON lines in the stream's format, with base64-encoded bodies.
 
-    Exits 1 when one cannot be read."""
+    Exits 1 if a dead letter cannot be read."""
     chosen = select(
         "export", ids, everything or None, reason, task, queue, older_than, newer_than, state=state, limit=limit
     )
@@ -249,7 +249,7 @@ def export(
         run_main(lambda: _export(settings, chosen, write))
 
 
-# -- what is chosen
+# -- Selection
 
 
 def select(
@@ -265,10 +265,10 @@ def select(
     state: State = "parked",
     limit: int | None = None,
 ) -> Selection:
-    """Check the options of a command. Raises `ConfigError`, also when they select nothing, or contradict each other.
+    """Build a selection from a command's options. Raises `ConfigError` if they are invalid, missing or conflicting.
 
     Args:
-        everything: `--all`; None: all letters unless there are ids or filters.
+        everything: The value of `--all`. If `None`, all dead letters are selected unless IDs or filters are given.
     """
     for each in reasons or ():
         if each not in get_args(Reason):
@@ -276,10 +276,10 @@ def select(
     filtered = any((reasons, task, queue, older_than, newer_than))
     given = [bool(ids), not (ids or filtered) if everything is None else everything, filtered]
     if sum(given) != 1:
-        what = "all of these exclude each other" if any(given) else "nothing is selected"
-        raise ConfigError(f"dlq {verb}: name letters by their ids, or by filters such as --reason, or --all: {what}")
+        what = "these options are mutually exclusive" if any(given) else "nothing is selected"
+        raise ConfigError(f"dlq {verb}: specify IDs, filters such as --reason, or --all; {what}")
     if ids and limit is not None:
-        raise ConfigError(f"dlq {verb}: --limit is for filters and --all, not for ids")
+        raise ConfigError(f"dlq {verb}: --limit applies to filters and --all, and cannot be used with IDs")
     states: tuple[DeadLetterState, ...] = ("parked", "replayed") if state == "all" else (state,)
     return Selection(
         ids=tuple(ids or ()),
@@ -298,7 +298,7 @@ def _age_s(option: str, text: str | None) -> float | None:
         return None
     found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
     if found is None:
-        raise ConfigError(f"{option} is a number and s, m, h or d, such as 30s or 2h; got {text!r}")
+        raise ConfigError(f"{option} must be a number followed by s, m, h or d, such as 30s or 2h; got {text!r}")
     return float(found[1]) * _UNITS[found[2]]
 
 
@@ -306,7 +306,7 @@ def _age_s(option: str, text: str | None) -> float | None:
 async def _operator(
     settings: Settings, *, report: Callable[[str], None] = print_stderr, **options: Any
 ) -> AsyncGenerator[Operator]:
-    """Connect to the broker and Redis. `options` are those of `Operator`."""
+    """Connect to the broker and Redis, and yield an `Operator` created with `options`."""
     async with connect(settings, "dlq") as clients:
         store, bus = await clients.open_store(), await clients.open_bus()
         yield Operator(bus, store, publish_timeout_s=settings.bus.publish_timeout_s, report=report, **options)
@@ -317,7 +317,7 @@ async def _warn_of_lag(operator: Operator) -> None:
         print_stderr(line)
 
 
-# -- look
+# -- List and export
 
 
 async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
@@ -331,7 +331,7 @@ async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes]
     return EXIT_FAILED if tally.failed else 0
 
 
-# -- replay and purge
+# -- Replay and purge
 
 
 async def _dry_run(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
@@ -341,7 +341,7 @@ async def _dry_run(settings: Settings, chosen: Selection, verb: str, json: bool)
         unknown = await missing(store, chosen)
     for error in unknown.values():
         print_stderr(error)
-    print_stderr(f"{found} would be {verb}; nothing was done")
+    print_stderr(f"{found} would be {verb}; nothing was changed")
     return EXIT_FAILED if unknown else 0
 
 
@@ -359,14 +359,14 @@ async def _act(
             try:
                 tally = await act(operator)
             except BaseException:
-                print_stderr(f"{operator.tally.done} of {total} were {verb}; the same command goes on with the rest")
+                print_stderr(f"{operator.tally.done} of {total} were {verb}; run the same command again to continue")
                 raise
     left = max(0, total - tally.seen)
     row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left, "stopped": tally.stopped}
     parts = [f"{verb} {tally.done}"]
     parts += [f"skipped {tally.skipped}"] if tally.skipped else []
     parts += [f"failed {len(tally.failed)}"] if tally.failed else []
-    parts += [f"left {left}: the same command goes on with them"] if left else []
+    parts += [f"{left} remaining; run the same command again to continue"] if left else []
     print_result(json, row, ", ".join(parts))
     return EXIT_FAILED if tally.failed or tally.stopped else 0
 
@@ -381,11 +381,11 @@ async def _count(settings: Settings, chosen: Selection) -> int:
 
 @contextmanager
 def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Tally], None]]]:
-    """Provide functions that print lines and show progress: a bar on a terminal, nothing elsewhere."""
+    """Yield a function that prints a line and one that updates the progress bar, which appears only on a terminal."""
     if not sys.stderr.isatty():
         yield print_stderr, lambda tally: None
         return
-    from rich.progress import Progress  # takes a third of a second, which a pipe need not pay
+    from rich.progress import Progress  # The import takes a third of a second, so skip it when output is piped.
 
     from fogactors.observe.terminal import create_console
 
@@ -398,10 +398,10 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
         yield report, lambda tally: bar.update(row, completed=tally.seen)
 
 
-# -- edit
+# -- Edit
 
 Change = Callable[[TaskMessage], bytes]
-"""Makes the new arguments, a JSON object, of a task."""
+"""A function that returns a task's new arguments as a JSON object."""
 
 
 async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLetter]:
@@ -409,7 +409,7 @@ async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLett
         await _warn_of_lag(operator)
         entry = await operator.get(id_)
         if entry.state != "parked":
-            raise FogError(f"dead letter {id_!r} was {entry.state} already; it comes back here if it fails again")
+            raise FogError(f"dead letter {id_!r} was already {entry.state}; you can edit it if the task fails again")
         return entry, await operator.read(entry)
 
 
@@ -440,19 +440,23 @@ async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, re
 
 
 def merged(task: TaskMessage, values: dict[str, Any]) -> bytes:
-    """Return the task's arguments with these values."""
+    """Return the task's arguments, updated with `values`."""
     try:
         old = msgspec.json.decode(task.args, type=dict[str, msgspec.Raw])
     except msgspec.MsgspecError as error:
-        raise ConfigError(f"the arguments of {task.id} are no JSON object; give all of them with --args") from error
+        raise ConfigError(f"the arguments of {task.id} are not a JSON object; replace them with --args") from error
     return msgspec.json.encode({**old, **values})
 
 
 def in_editor(task: TaskMessage) -> bytes:
-    """Let the user edit the arguments. Raises `ConfigError` when there is no editor, `typer.Abort` when nothing has
-    changed."""
+    """Open the task's arguments in the user's editor and return the edited text.
+
+    Raises:
+        ConfigError: The editor cannot be started.
+        typer.Abort: The editor failed, or the user changed nothing.
+    """
     before = bytes(task.args)
-    with suppress(msgspec.MsgspecError):  # the user may want to repair invalid JSON
+    with suppress(msgspec.MsgspecError):  # The user may want to repair invalid JSON.
         before = msgspec.json.format(before)
     editor = shlex.split(os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi")
     with tempfile.TemporaryDirectory(prefix="fogactors-") as folder:
@@ -461,7 +465,7 @@ def in_editor(task: TaskMessage) -> bytes:
         try:
             code = subprocess.run([*editor, str(path)], check=False).returncode  # noqa: S603 - the user's own editor
         except OSError as error:
-            raise ConfigError(f"the editor {editor[0]!r} cannot be run: {error.strerror}; set EDITOR") from error
+            raise ConfigError(f"cannot run the editor {editor[0]!r}: {error.strerror}; set EDITOR") from error
         after = path.read_bytes()
     if code or after.strip() == before.strip():
         print_stderr("nothing was changed")

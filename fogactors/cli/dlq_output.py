@@ -1,6 +1,6 @@
-"""Print dead letters: lists as a table or JSON, and one letter with its body.
+"""Print a list of dead letters as a table or JSON, or a single dead letter with its body.
 
-Anybody may have written a letter's content, so control characters are escaped.
+The content of a dead letter is untrusted, so control characters are escaped.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int
     """Print entries as a JSON array, one per line, and return their number."""
     count = 0
     async for entries in batches:
-        # `asdict`, because the struct's own encoding leaves out defaults, such as the state.
+        # Use `asdict` because the struct's own encoding omits fields with default values, such as the state.
         lines = b",\n".join([msgspec.json.encode(asdict(entry)) for entry in entries])
         print("," if count else "[", printable_json(lines.decode()), sep="\n", end="")
         count += len(entries)
@@ -78,13 +78,13 @@ def age(at: datetime, now: datetime) -> str:
     return f"{seconds}s"
 
 
-# -- one letter
+# -- A single dead letter
 
 
 def as_json(
     entry: DeadLetterEntry, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None
 ) -> dict[str, Any]:
-    """Return a letter as data. `dead_letter` has the body as base64, `body` decoded if it is JSON or MessagePack."""
+    """Return a dead letter as JSON data. `letter` has the body in base64; `body` is the decoded JSON or MessagePack."""
     row = {**asdict(entry), "letter": dead_letter, "body": None if dead_letter is None else _decoded(dead_letter)}
     return row if history is None else {**row, "history": history}
 
@@ -92,7 +92,7 @@ def as_json(
 def print_dead_letter(
     entry: DeadLetterEntry, dead_letter: DeadLetter | None, history: list[HistoryEntry] | None, now: datetime
 ) -> None:
-    """Print what the index has, and what the stream has, if anything: traceback, history and body."""
+    """Print the index entry, followed by the traceback, history and body if they are available."""
     rows = [(name, printable(text)) for name, text in _fields(entry, dead_letter, now) if text]
     width = max(len(name) for name, _ in rows)
     print("\n".join(f"{name.ljust(width)}  {text}" for name, text in rows))
@@ -106,7 +106,7 @@ def print_dead_letter(
 
 
 def _fields(entry: DeadLetterEntry, dead_letter: DeadLetter | None, now: datetime) -> Iterable[tuple[str, str]]:
-    touched = f" {_at(entry.since)} by {entry.by or 'somebody'}" if entry.since else ""
+    touched = f" {_at(entry.since)} by {entry.by or 'an unknown user'}" if entry.since else ""
     times = "once" if entry.revision == 1 else f"{entry.revision} times"
     error = brief(dead_letter.error) if dead_letter is not None else entry.error
     content_type = f", {dead_letter.content_type}" if dead_letter is not None else ""
@@ -159,7 +159,7 @@ def _body(dead_letter: DeadLetter) -> str:
 
 
 def _bounded(text: str, more: int) -> str:
-    return f"{text}\n... and {more} more; --raw writes all of it" if more > 0 else text
+    return f"{text}\n... and {more} more; use --raw to print the whole body" if more > 0 else text
 
 
 def _hex(body: bytes) -> str:

@@ -1,4 +1,4 @@
-"""`fogactors doctor`: look for settings that do harm some day."""
+"""`fogactors doctor`: find settings that will eventually cause failures."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ EXIT_FOUND: Final = 1
 
 @in_loop
 async def doctor(json: Json = False) -> int:
-    """Look for settings of broker, store and workers that lose messages or stop work some day.
+    """Find broker, store and worker settings that could lose messages or stop work.
 
-    Exits 0 when there is none, 1 when something should be changed."""
+    Exits 1 if something should be changed, and 0 otherwise."""
     setup = await read_installation(remote_settings())
     findings = findings_of(setup)
     if json:

@@ -26,7 +26,7 @@ from fogactors.runtime.instance import running_instance
 from fogactors.wire.url import MEMORY
 
 STEP_TIMEOUT_S: Final = 3600.0
-"""Long enough for the step that copies the whole store."""
+"""The timeout for each step. It must be long enough to copy the whole store."""
 EXIT_INCOMPLETE: Final = 1
 
 RunStep = Callable[[MigrationStep], Awaitable[MigrationProgress]]
@@ -46,7 +46,7 @@ async def migrate(
 ) -> int:
     """Move queued messages and stored data to RabbitMQ and Redis.
 
-    The source is `fogactors up`. Safe to repeat. Exits 1 if messages remain."""
+    The source is `fogactors up`. The command is safe to repeat. Exits 1 if messages remain."""
     settings = load_settings(is_client=False)
     to = with_tls(to, settings.tls)
     if store is not None:

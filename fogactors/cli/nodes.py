@@ -17,9 +17,9 @@ EXIT_NO_PROCESSES: Final = 1
 
 @in_loop
 async def nodes(json: Json = False) -> int:
-    """List the running processes, and how full their tiers are.
+    """List running processes and the resource usage of their tiers.
 
-    Exits 1 when there is none."""
+    Exits 1 if no process is running."""
     async with connect(remote_settings(), "nodes") as clients:
         store = await clients.open_store()
         beats, now = await store.heartbeats(), store.clock.now()
@@ -28,22 +28,22 @@ async def nodes(json: Json = False) -> int:
     elif beats:
         print_heartbeats(beats, now)
     else:
-        print_stderr("there are no heartbeats; do roles run with this Redis?")
+        print_stderr("no heartbeats found; check that the roles are running and use this Redis")
     return 0 if beats else EXIT_NO_PROCESSES
 
 
 def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
-    """Print a table, and below it the nodes whose clock is wrong. `now` is the store's time."""
+    """Print the heartbeat table, followed by a warning for each node with clock skew. `now` is the store's time."""
     create_console().print(heartbeat_table(beats, now))
     wrong = {beat.node: beat.clock_skew_s for beat in beats if abs(beat.clock_skew_s) >= SKEW_WARNING_S}
     for node, skew_s in wrong.items():
-        print_line(f"{node}: {skew_text(skew_s)}; set it, e.g. by NTP")
+        print_line(f"{node}: {skew_text(skew_s)}; synchronize it, for example with NTP")
 
 
 def heartbeat_table(beats: Iterable[Heartbeat], now: datetime) -> PlainTable:
     """Return a table with a row for each process. `now` is the store's time.
 
-    The column `lag` is the delay of the event loop; `cpu` and `memory` show what running tasks reserve of the tier.
+    The `lag` column is the event loop lag. `cpu` and `memory` show how much of the tier the running tasks reserve.
     """
     table = PlainTable("node", "role", "beat", "lag", "cpu", "memory", "running", numbers=("running",))
     for beat in beats:

@@ -1,4 +1,4 @@
-"""`fogactors probe` with options. Without them `fogactors.ops.probe` runs, which starts faster."""
+"""The full `fogactors probe` command. When no options are given, the faster `fogactors.ops.probe` runs instead."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from fogactors.ops.probe import TIMEOUT_S, ask, lines
 
 
 def probe(
-    question: Annotated[Literal["livez", "readyz"], typer.Argument(help="Whether it is alive, or ready to work.")],
+    question: Annotated[Literal["livez", "readyz"], typer.Argument(help="The check to run: liveness or readiness.")],
     timeout: Annotated[float, typer.Option("--timeout", metavar="SECONDS", help="How long to wait.")] = TIMEOUT_S,
     json: Json = False,
 ) -> None:
-    """Ask a process on this machine whether it is healthy, on the port of actors.toml (table probe).
+    """Check the health of a process on this machine.
 
-    Exits 1 when it is not."""
+    Connects to the port in the probe table of actors.toml. Exits 1 if the process is unhealthy."""
     settings = load_settings().probe
     if settings.port == 0:
-        raise ConfigError("[probe] port is 0, so no process answers probes; set it, e.g. FOGACTORS_PROBE__PORT=9101")
+        raise ConfigError("[probe] port is 0, so probes are disabled; set a port, e.g. FOGACTORS_PROBE__PORT=9101")
     response = ask(question, settings.host, settings.port, timeout)
     print_result(json, response, *lines(response))
     raise typer.Exit(0 if response["ok"] else 1)

@@ -1,4 +1,4 @@
-"""`fogactors queues`: show what waits in the queues, and how fast it moves."""
+"""`fogactors queues`: show queue lengths and message rates."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ COLUMNS: Final = ("ready", "held", "delayed", "consumers", "in/s", "out/s", "old
 @in_loop
 async def queues(
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Only these queues, or patterns such as 'work.*'.")
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="Queue names, or patterns such as 'work.*'.")
     ] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Also those with nothing to do.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Include idle queues.")] = False,
     json: Json = False,
 ) -> int:
-    """Show what waits in the queues, who takes it, and how long that takes.
+    """Show queue lengths, consumers, rates and wait times.
 
-    Exits 1 when no queue has one of the names."""
+    Exits 1 if no queue matches the given names."""
     async with connect(remote_settings(), "queues") as clients:
         found = await read_queues(clients, names or ())
     if json:
@@ -39,7 +39,7 @@ async def queues(
         for line in consumer_lines(shown):
             print_line(line)
         if hidden := len(found.queues) - len(shown):
-            print_stderr(f"{hidden} queues with nothing to do are not shown; --all shows them")
+            print_stderr(f"{hidden} idle queues are hidden; use --all to show them")
     if found.note:
         print_stderr(found.note)
     if names and not found.queues:
@@ -53,7 +53,7 @@ def as_json(queue: QueueState) -> dict[str, Any]:
 
 
 def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
-    """Return a table with a row for each queue, and one for the delays that they share."""
+    """Return a table with a row for each queue, plus one row for the shared delay queues."""
     table = PlainTable("queue", *COLUMNS, numbers=COLUMNS)
     for each in queues:
         table.add_row(
@@ -73,7 +73,7 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 
 
 def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
-    """Return a line for each set of consumers, with its queues. The names are too long for a column."""
+    """Return one line for each set of consumers and its queues. Consumer names are too long for a table column."""
     by_consumers: dict[tuple[str, ...], list[str]] = {}
     for each in queues:
         if each.consumed_by:
@@ -88,5 +88,5 @@ def _done_in(queue: QueueState) -> str:
     if not queue.ready or queue.is_feed or (seconds is None and queue.out_per_s is None):
         return ""
     if seconds is None:
-        return "?" if queue.consumers else "never"  # long tasks settle nothing for minutes
+        return "?" if queue.consumers else "never"  # With long tasks, the rate can be zero for minutes.
     return span(seconds)

@@ -24,7 +24,7 @@ Id = Annotated[str, typer.Argument(metavar="SERVICE/NAME", help="The schedule, s
 @schedule.command("list")
 @in_loop
 async def list_(
-    service: Annotated[str, typer.Argument(metavar="[SERVICE]", help="Only the schedules of this service.")] = "",
+    service: Annotated[str, typer.Argument(metavar="[SERVICE]", help="List only this service's schedules.")] = "",
     json: Json = False,
 ) -> int:
     """List the schedules with their next and last runs."""
@@ -38,17 +38,17 @@ async def list_(
     elif found:
         _print_table(found, now)
     else:
-        print_stderr("there are no schedules; those in code and settings appear when a worker of their service starts")
+        print_stderr("no schedules found; schedules in code or settings appear once a worker of their service starts")
     for name in sorted({table.name for table in settings.schedules} - {each.id for each in found}):
         if service in ("", owner := service_of(name)):
-            print_stderr(f'no worker has read [schedules."{name}"]; start one of service {owner}, or correct that name')
+            print_stderr(f'no worker has loaded [schedules."{name}"]; start one for service {owner}, or fix the name')
     return 0
 
 
 @schedule.command()
 @in_loop
 async def run(schedule_id: Id, json: Json = False) -> int:
-    """Ask for an extra run, and print the id of its task."""
+    """Trigger an extra run and print its task ID."""
     async with _connected() as client:
         task_id = await client.run(schedule_id)
     print_result(json, {"task_id": task_id}, task_id)
@@ -58,7 +58,7 @@ async def run(schedule_id: Id, json: Json = False) -> int:
 @schedule.command()
 @in_loop
 async def pause(schedule_id: Id, json: Json = False) -> int:
-    """Submit no more runs until `resume`, also after a deploy."""
+    """Pause a schedule until it is resumed, even across deploys."""
     async with _connected() as client:
         status = await client.pause(schedule_id)
     print_result(json, status, f"{status.id} is paused")
@@ -68,7 +68,7 @@ async def pause(schedule_id: Id, json: Json = False) -> int:
 @schedule.command()
 @in_loop
 async def resume(schedule_id: Id, json: Json = False) -> int:
-    """End a pause. Its due times get no runs."""
+    """Resume a paused schedule. Runs that were due during the pause are not submitted."""
     async with _connected() as client:
         status = await client.resume(schedule_id)
     print_result(json, status, f"{status.id} runs next at {_time(status.next_run)} UTC")
@@ -78,11 +78,11 @@ async def resume(schedule_id: Id, json: Json = False) -> int:
 @schedule.command()
 @in_loop
 async def remove(schedule_id: Id, json: Json = False) -> int:
-    """Remove a schedule that was added at run time, or whose workers are gone."""
+    """Remove a schedule that was added at runtime or no longer has workers."""
     async with _connected() as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)
-    print_result(json, {"removed": schedule_id}, f"{schedule_id} is removed")
+    print_result(json, {"removed": schedule_id}, f"removed {schedule_id}")
     return 0
 
 
@@ -105,7 +105,7 @@ def _print_table(found: list[ScheduleStatus], now: datetime) -> None:
         if each.error:
             print_line(f"{each.id}: cannot submit runs: {each.error}")
         elif each.next_run and (now - each.next_run).total_seconds() > ON_TIME_S:
-            print_line(f"{each.id}: its run is overdue; start a worker of its service")
+            print_line(f"{each.id}: the next run is overdue; start a worker for its service")
 
 
 def _time(at: datetime | None) -> str:

@@ -1,4 +1,4 @@
-"""`fogactors run <role>` and `fogactors up`: run until told to stop."""
+"""The long-running commands `fogactors run`, `worker` and `up`, and the `backup` command."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ Sync = Literal["full", "normal"]
 def run(
     role: Annotated[str, typer.Argument(metavar="ROLE", help=f"One of: {', '.join(ROLES)}.")],
     tier: Annotated[
-        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="For tier-executor; repeatable.")
+        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="The tier for tier-executor; repeatable.")
     ] = None,
     imports: Imports = None,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
@@ -74,14 +74,14 @@ def run(
     if role not in ROLES:
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""
-        raise ConfigError(f"there is no role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
+        raise ConfigError(f"unknown role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
     settings = checked_settings(imports)
     tiers = _tiers(settings, tier)
     if role == "tier-executor" and tier is None:
         names = ", ".join(each.name for each in settings.tiers)
-        raise ConfigError(f"name the tier that this executor is to serve with --tier: {names}")
+        raise ConfigError(f"specify this executor's tier with --tier; the tiers are: {names}")
     if role == "metrics-sink" and settings.metrics.port == 0:
-        raise ConfigError("[metrics] port is 0: name the port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
+        raise ConfigError("[metrics] port is 0; set a port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
     if role == CONSOLE and (problem := _no_console(settings)):
         raise ConfigError(problem)
     service = find_service(settings.tasks.service) if role == "tier-executor" and settings.tasks.service else None
@@ -95,7 +95,7 @@ def run(
 def worker(
     service: Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The service, such as shop.jobs:shop.")],
     tier: Annotated[
-        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Only tasks of this tier; repeatable.")
+        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Run only this tier's tasks; repeatable.")
     ] = None,
     concurrency: Annotated[
         int | None,
@@ -104,11 +104,13 @@ def worker(
             "-n",
             min=1,
             max=10_000,
-            help="Tasks of a tier that run at once; for tasks that mostly wait.",
+            help="The number of concurrent tasks per tier. Useful for I/O-bound tasks.",
         ),
     ] = None,
 ) -> None:
-    """Run the tasks, events and calls of a service until SIGTERM or SIGINT, then drain."""
+    """Start a worker for a service's tasks, events and calls.
+
+    Runs until SIGTERM or SIGINT, then drains."""
     found = find_service(service)
     settings = checked_settings(urls={"bus": found.url, "store": found.store})
     settings = _with_slots(with_discovered(settings, found.name), concurrency)
@@ -120,12 +122,10 @@ def worker(
 def up(
     services: Annotated[
         list[str] | None,
-        typer.Argument(
-            metavar="[MODULE:NAME]...", help="Services whose workers run here, too, such as shop.jobs:shop."
-        ),
+        typer.Argument(metavar="[MODULE:NAME]...", help="Also run workers for these services, such as shop.jobs:shop."),
     ] = None,
     tier: Annotated[
-        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Executors for these only; repeatable.")
+        list[str] | None, typer.Option("--tier", "-t", metavar="TIER", help="Run only this tier's tasks; repeatable.")
     ] = None,
     imports: Imports = None,
     data: Annotated[
@@ -134,7 +134,7 @@ def up(
     ] = None,
     memory: Annotated[bool, typer.Option("--memory", help="Keep all data in memory; it is lost on exit.")] = False,
     sync: Annotated[
-        Sync, typer.Option("--sync", help="Data survives a power cut with `full`, and a crash with `normal`.")
+        Sync, typer.Option("--sync", help="Data survives a power failure with `full`, and a crash with `normal`.")
     ] = "full",
     listen: Annotated[
         str | None,
@@ -142,10 +142,12 @@ def up(
     ] = None,
     no_live: Annotated[bool, typer.Option("--no-live", hidden=True)] = False,
     service_file: Annotated[
-        bool, typer.Option(OPTION, help="Print a unit file, with which systemd runs this command, and exit.")
+        bool, typer.Option(OPTION, help="Print a systemd unit file that runs this command, and exit.")
     ] = False,
 ) -> None:
-    """Run in this process what it takes to run tasks, until SIGTERM or SIGINT, then drain."""
+    """Start an embedded broker, store and workers.
+
+    Runs until SIGTERM or SIGINT, then drains."""
     del no_live  # It has no effect, but existing unit files and scripts pass it.
     found = [find_service(each) for each in dict.fromkeys(services or ())]
     _check_services(found)
@@ -156,7 +158,7 @@ def up(
             "--data, --memory and --listen apply to the embedded broker, but [bus] url specifies an external broker"
         )
     if data is not None and memory:
-        raise ConfigError("--data and --memory contradict each other; give one of them")
+        raise ConfigError("--data and --memory are mutually exclusive; specify only one")
     tiers = _tiers(settings, tier)
     if service_file:
         print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
@@ -164,10 +166,10 @@ def up(
     for table in settings.schedules:
         if (owner := service_of(table.name)) not in (each.name for each in found):
             print_stderr(
-                f'[schedules."{table.name}"]: service {owner} does not run here; start its worker, or correct the name'
+                f'[schedules."{table.name}"]: service {owner} is not running here; start its worker, or fix the name'
             )
     default_registry.import_modules(settings.tasks.modules)
-    # An executor that knows no task would only hold up those of others.
+    # An executor with no registered tasks would only delay tasks that are meant for other executors.
     roles = UP if default_registry.names() else tuple(role for role in UP if role != "tier-executor")
 
     async def main() -> int:
@@ -181,20 +183,20 @@ def up(
 
 
 def _require_shared_broker(settings: Settings) -> None:
-    """Raise `ConfigError` for a broker inside this process, which only `fogactors up` shares with others."""
+    """Raise `ConfigError` if the broker is embedded, because only `fogactors up` shares it with other processes."""
     if settings.bus.is_embedded:
         raise ConfigError(
-            "[bus] url is memory://, so nobody could submit a task to this process; start `fogactors up`, or name a "
-            "RabbitMQ by FOGACTORS_BUS__URL and a Redis by FOGACTORS_STORE__URL"
+            "[bus] url is memory://, so no client could submit tasks to this process; start `fogactors up`, or set "
+            "FOGACTORS_BUS__URL to a RabbitMQ URL and FOGACTORS_STORE__URL to a Redis URL"
         )
 
 
 def _check_services(services: Sequence[Service]) -> None:
-    """Raise `ConfigError` for services that cannot run beside each other, on the broker of this process."""
+    """Raise `ConfigError` if the services cannot run together on this process's broker."""
     names = [each.name for each in services]
     for each in services:
         if names.count(each.name) > 1:
-            raise ConfigError(f"two services are named {each.name}; they would take each other's tasks")
+            raise ConfigError(f"two services are named {each.name}; they would consume each other's tasks")
         if each.url is not None:
             raise ConfigError(
                 f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
@@ -202,11 +204,11 @@ def _check_services(services: Sequence[Service]) -> None:
 
 
 def backup(
-    data: Annotated[Path, typer.Argument(metavar="DIR", help="The folder of `fogactors up --data`.")],
-    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new folder, from which `up --data` can go on.")],
+    data: Annotated[Path, typer.Argument(metavar="DIR", help="The data directory of `fogactors up`.")],
+    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new directory. Restore it with `up --data`.")],
     json: Json = False,
 ) -> None:
-    """Copy the data of `fogactors up`, also while it runs."""
+    """Back up the data of `fogactors up`, even while it is running."""
     size = copy(data, target)
     if (data / INSTANCE_FILE).exists():  # A restored instance keeps its URL.
         (target / INSTANCE_FILE).touch(mode=0o600)
@@ -241,13 +243,13 @@ async def _with_data(
         except ConfigError as error:
             raise ConfigError(f"{error}; use --data DIR, or --memory to keep nothing") from error
         if journal.set_aside is not None:
-            print_stderr(f"the journal was damaged; it is {journal.set_aside} now, and a new one begins")
-        print_stderr(f"its data is in {folder}{' (new, empty)' if is_new else ''}")
+            print_stderr(f"the journal was damaged and has been moved to {journal.set_aside}; starting a new one")
+        print_stderr(f"data is in {folder}{' (new, empty)' if is_new else ''}")
         yield folder, journal
 
 
 def _with_slots(settings: Settings, slots: int | None) -> Settings:
-    """Return settings whose tiers run so many tasks at once that state no need of CPU or memory."""
+    """Return settings in which each tier concurrently runs `slots` tasks that declare no CPU or memory requirement."""
     if slots is None:
         return settings
     tiers = tuple(replace(tier, slots=slots) for tier in settings.tiers)
@@ -258,7 +260,7 @@ def _tiers(settings: Settings, wanted: list[str] | None) -> tuple[str, ...] | No
     names = [tier.name for tier in settings.tiers]
     unknown = next((name for name in wanted or () if name not in names), None)
     if unknown is not None:
-        raise ConfigError(f"there is no tier {unknown!r}; [tiers] has: {', '.join(names)}")
+        raise ConfigError(f"unknown tier {unknown!r}; [tiers] defines: {', '.join(names)}")
     return tuple(wanted) if wanted else None
 
 
@@ -279,12 +281,12 @@ async def _serve(
             print(f"fogactors: {text}", file=sys.stderr)
     hosted = list(filter(None, (service, *others)))
     for each in hosted:
-        each.schedules.declared(settings.schedules)  # an invalid one is refused before any task starts
+        each.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
     events = Events()
     log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
     Log().attach(events)
     broker = any(ROLES[role].runs_broker for role in roles)
-    # An actor that cannot be replaced ends the process, but not a broker that is well: people decide when that ends.
+    # An unrecoverable actor stops the process, unless the process runs a broker. Only operators stop a healthy broker.
     budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
     stopping = Stopping(budget_s, None if broker else events)
     async with background(stopping.watch_signals):
@@ -320,21 +322,21 @@ async def _serve(
 
 
 def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
-    """Return the seconds that a stop may take. Events and calls drain after the tasks."""
+    """Return the shutdown timeout in seconds. Events and calls are drained after the tasks."""
     return settings.shutdown.timeout_s + (
         DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
     )
 
 
 def _needs(service: Service | None) -> tuple[str, ...]:
-    """Return the roles of `[users]` whose part of the topology the worker of a service needs."""
+    """Return the `[users]` roles that determine which parts of the topology a service's worker needs."""
     if service is None:
         return ()
     return ("heartbeat", "task-worker") if service.registry.names() else ("heartbeat",)
 
 
 async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
-    # The broker is up already: it must not wait for the resources of a service.
+    # The broker is already running at this point, so a service's resources cannot delay its startup.
     with suppress(StoppedAtBoot), service.connection.pinned():
         async with (
             opened(service.resources, retry_open=True, stop=stop),
@@ -347,7 +349,7 @@ async def _work(program: Program, service: Service, stop: anyio.Event) -> None:
 @asynccontextmanager
 async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence[Service]) -> AsyncGenerator[Settings]:
     """Serve the broker and the store of this process to other processes. Yield their connection settings."""
-    from fogactors.ops.migrate import serving_migration  # here, because no other command needs them
+    from fogactors.ops.migrate import serving_migration  # Imported late because other commands do not need them.
     from fogactors.ops.queues import serving_queues
 
     broker, keyspace = embedded_broker(program.settings.bus.url), embedded_store(program.settings.store.url)
@@ -363,11 +365,11 @@ async def _share_servers(program: Program, endpoint: Endpoint, workers: Sequence
 
 
 def _no_console(settings: Settings) -> str:
-    """Return why there can be no console; empty: there can."""
+    """Return the reason why the console cannot start, or an empty string if it can."""
     if not settings.console.port:
-        return "there is no console, because [console] port is 0"
+        return "the console is disabled because [console] port is 0"
     if not all(map(find_spec, ("jinja2", "starlette", "uvicorn"))):
-        return "the console needs the extra [web]: pip install 'path/to/fogactors[web]'"
+        return "the console requires the [web] extra: pip install 'path/to/fogactors[web]'"
     return ""
 
 

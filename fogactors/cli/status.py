@@ -1,4 +1,4 @@
-"""`fogactors status`: show on one screen what an operator has to know, the problems first."""
+"""`fogactors status`: summarize the system's health on one screen, starting with any problems."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from fogactors.text import printable
 
 EXIT_PROBLEM: Final = 1
 WATCH_S: Final = 2.0
-"""Seconds between two views."""
+"""Seconds between refreshes."""
 
 
 @in_loop
 async def status(
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Show it again every 2 s, until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh every 2 seconds until interrupted.")] = False,
     json: Json = False,
 ) -> int:
-    """Show what needs a person, with the command to type, and the state of broker, store, processes and queues.
+    """Show system health and suggested fixes.
 
-    Exits 0 when all is well, 1 when something needs a person."""
+    Covers the broker, store, processes and queues. Exits 1 if a problem needs attention, and 0 otherwise."""
     settings = remote_settings()
     snapshot = await read_status(settings)
     if watch and not json and sys.stdout.isatty():
@@ -57,7 +57,7 @@ async def status(
 
 
 def view(snapshot: SystemStatus) -> RenderableType:
-    """Return the screen."""
+    """Render a snapshot as the status screen."""
     parts: list[RenderableType] = [*problem_lines(problems_of(snapshot)), Text()]
     parts += [_line(f"{what:<8} {text}") for what, text in _figures(snapshot)]
     if snapshot.processes:
@@ -71,9 +71,9 @@ def view(snapshot: SystemStatus) -> RenderableType:
 
 
 def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
-    """Yield a line for the number of problems, and some for each."""
+    """Yield the number of problems, followed by the summary, impact and fix of each."""
     if not problems:
-        yield _line("all is well", "green")
+        yield _line("no problems found", "green")
         return
     yield _line(count_of(len(problems), "problem"), "bold red")
     for problem in problems:
@@ -89,31 +89,28 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
         yield "cluster", _list(f"{node.name} {'up' if node.running else 'DOWN'}" for node in snapshot.broker.nodes)
     yield "store", _store(snapshot.store)
     if snapshot.letters:
-        last = snapshot.letters.last
-        yield (
-            "letters",
-            f"{snapshot.letters.count:,} parked, the last {age(last.last, snapshot.at)} ago" if last else "none",
-        )
+        last, count = snapshot.letters.last, count_of(snapshot.letters.count, "dead letter")
+        yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago" if last else "no dead letters"
         for each in snapshot.letters.errors:
             yield "error", f"{age(each.last, snapshot.at)} ago, {each.name or each.queue}: {each.error or each.reason}"
     if snapshot.processes is not None and not snapshot.processes:
-        yield "workers", "no process has a heartbeat"
+        yield "workers", "no heartbeats found"
 
 
 def _broker(broker: BrokerStatus) -> str:
     if broker.error:
-        return f"{broker.address}: no answer"
-    alarms = [f"{node.name} is short of {alarm}" for node in broker.nodes for alarm in node.alarms]
-    state = _list(alarms) or ("no alarm" if broker.nodes else "")
+        return f"{broker.address}: unavailable"
+    alarms = [f"{alarm} alarm on {node.name}" for node in broker.nodes for alarm in node.alarms]
+    state = _list(alarms) or ("no alarms" if broker.nodes else "")
     return _list((f"{broker.kind} at {broker.address}", state))
 
 
 def _store(store: StoreStatus) -> str:
     if store.error:
-        return f"{store.address}: no answer"
+        return f"{store.address}: unavailable"
     memory = "" if store.used_mb is None else f"{store.used_mb:g} MiB"
     memory += f" of {store.max_mb:g}" if store.max_mb else ""
-    writes = "takes NO writes" if store.write_error else "takes writes"
+    writes = "NOT writable" if store.write_error else "writable"
     return _list((f"{store.kind} at {store.address}", store.role or "", memory, writes))
 
 

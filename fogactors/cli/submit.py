@@ -51,27 +51,27 @@ def submit(
     imports: Imports = None,
     service: Annotated[
         str | None,
-        typer.Option("--service", "-s", metavar="MODULE:NAME", help="The service whose task it is, such as shop:shop."),
+        typer.Option("--service", "-s", metavar="MODULE:NAME", help="The task's service, such as shop:shop."),
     ] = None,
-    priority: Annotated[Priority | None, typer.Option(help="Instead of the task's own.")] = None,
-    tier: Annotated[str | None, typer.Option(help="A tier of actors.toml.")] = None,
+    priority: Annotated[Priority | None, typer.Option(help="Override the task's priority.")] = None,
+    tier: Annotated[str | None, typer.Option(help="Run the task in this tier from actors.toml.")] = None,
     key: Annotated[
-        str | None, typer.Option(metavar="KEY", help="Idempotency key: a second submit with it makes no second task.")
+        str | None, typer.Option(metavar="KEY", help="An idempotency key. Reusing it does not create a second task.")
     ] = None,
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for the result.")] = 60.0,
-    no_wait: Annotated[bool, typer.Option("--no-wait", help="Print the task's id and leave; see `where`.")] = False,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Print the task ID and exit; see `where`.")] = False,
     json: Json = False,
 ) -> None:
     """Submit a task and print its result.
 
-    Exits 1 when the task fails."""
+    Exits 1 if the task fails."""
     found = find_service(service) if service else None
     settings = checked_settings(imports, {"bus": found.url, "store": found.store} if found else None)
     settings = anyio.run(discover, found, settings) if found else with_discovered(settings)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(
-            "[bus] url is memory://, so the task would end with this command; --no-wait needs a `fogactors up` or a "
-            "RabbitMQ"
+            "[bus] url is memory://, so the task would be lost when this command exits; --no-wait requires "
+            "`fogactors up` or RabbitMQ"
         )
     wait_s = None if no_wait else timeout
     raw = Raw(msgspec.json.encode(task_arguments(arguments, args)))
@@ -83,17 +83,17 @@ def submit(
         run_main(lambda: _submit_to(settings, found, definition, raw, wait_s, json))
     elif name in default_registry.names() or settings.bus.is_embedded:
         definition = default_registry.get(name).options(**options)
-        args_, kwargs = definition.decode_args(raw)  # refused before it is submitted
+        args_, kwargs = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
         run_main(lambda: _submit(settings, lambda to: to.submit(definition, *args_, **kwargs), wait_s, json))
     elif tier is None:
         # The tier of a task is known only from its module.
-        raise ConfigError(f"{name} is not imported here; name its module with --import, or its tier with --tier")
+        raise ConfigError(f"{name} is not imported; specify its module with --import, or its tier with --tier")
     else:
         run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), wait_s, json))
 
 
 def _full_name(service: Service, name: str) -> str:
-    """Return the name of a task, which may be given without its module."""
+    """Return the full name of a task, which the user may have given without its module."""
     return next((each for each in service.registry.names() if each.endswith(f".{name}")), name)
 
 
@@ -113,7 +113,7 @@ async def _submit(
     log_to_stderr("warning", settings.log.format, node=settings.node.name, role="submit")
     Log().attach(events)
     stopping = Stopping(settings.shutdown.timeout_s, events)
-    # On the embedded bus nobody else would run the task.
+    # On the embedded bus, no other process can run the task.
     roles = WORK if settings.bus.is_embedded else ()
     async with (
         background(stopping.watch_signals),
@@ -122,7 +122,7 @@ async def _submit(
         move_on_when(stopping.event.wait),
     ):
         return await _report(await submit(submitter), wait_s, json)
-    print_stderr("stopped before the task ended")
+    print_stderr("stopped before the task finished")
     return stopping.code or EXIT_FAILED
 
 
@@ -135,12 +135,12 @@ async def _report(handle: Handle[Any], wait_s: float | None, json: bool) -> int:
     if json:
         print_json(result)
     elif result.note is not None:
-        print_stderr(f"{result.name} succeeded, its value could not be stored: {result.note}")
+        print_stderr(f"{result.name} succeeded, but its return value could not be stored: {result.note}")
     elif result.state == "succeeded":
         print_json(Raw(bytes(result.value or b"null")))
     else:
         error = f"{result.error.type}: {result.error.message}" if result.error else "no reason given"
         attempts = "1 attempt" if result.attempts == 1 else f"{result.attempts} attempts"
-        name = result.name or result.task_id  # a task that was cancelled by its id has no name
+        name = result.name or result.task_id  # The result of a task that was cancelled by ID has no name.
         print_stderr(f"{name} {result.state} after {attempts}: {error}")
     return 0 if result.state == "succeeded" else EXIT_FAILED

@@ -21,6 +21,7 @@ from fogactors.cli.common import (
 from fogactors.config.cluster import boot_definitions
 from fogactors.config.topology import topology_of
 from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.ops.problems import count_of
 from fogactors.ops.topology import apply_topology, open_management
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
@@ -34,7 +35,7 @@ topology = typer.Typer(help="Show, apply, compare and export exchanges, queues a
 def show(json: Json = False) -> None:
     """Show the exchanges, queues and policies that actors.toml describes.
 
-    Asks no broker."""
+    Does not connect to the broker."""
     wanted = topology_of(load_settings())
     if json:
         print_json(definitions(wanted, "/fog"))
@@ -54,8 +55,8 @@ def show(json: Json = False) -> None:
         )
         policies.setdefault(policy, []).append(queue.name)
     console.print(table, "")
-    # The names of a long queue and its delay queue do not fit into one line of 80 columns.
-    table = PlainTable("policy", "of the queues", wrapped=("policy", "of the queues"))
+    # The names of a queue and its delay queue may not fit on one 80-column line.
+    table = PlainTable("policy", "applies to", wrapped=("policy", "applies to"))
     for policy, queues in policies.items():
         table.add_row(policy + "\n", "\n".join(queues) + "\n")
     console.print(table)
@@ -67,12 +68,12 @@ async def apply(
     create_vhost: Annotated[bool, typer.Option("--create-vhost", help="Create the virtual host first.")] = False,
     json: Json = False,
 ) -> int:
-    """Create missing exchanges, queues and bindings at the broker, and update its policies.
+    """Create missing exchanges, queues and bindings on the broker, and update its policies.
 
-    It can be repeated. Exits 2 when a difference is left."""
+    The command is safe to repeat. Exits 2 if differences remain."""
     done = await apply_topology(remote_settings(), create_vhost=create_vhost)
-    applied = f"{done.applied} differences mended" if done.applied or done.left else "all there already"
-    left = [f"not mended: {each}" for each in done.left]  # An operator policy takes precedence over ours.
+    applied = f"{count_of(done.applied, 'change')} applied" if done.applied or done.left else "already up to date"
+    left = [f"not applied: {each}" for each in done.left]  # An operator policy takes precedence over ours.
     print_result(json, {"mended": done.applied, "left": done.left}, f"{_count(done.topology)}: {applied}", *left)
     return EXIT_DIFFERENT if done.left else 0
 
@@ -82,12 +83,12 @@ async def apply(
 async def diff(json: Json = False) -> int:
     """List the differences between actors.toml and the broker.
 
-    Exits 2 when there is one."""
+    Exits 2 if there are differences."""
     settings = remote_settings()
     wanted = topology_of(settings)
     async with open_management(settings) as management:
         found = await management.diff(wanted)
-    lines = [str(each) for each in found] or [f"{_count(wanted)}: no difference"]
+    lines = [str(each) for each in found] or [f"{_count(wanted)}: no differences"]
     print_result(json, found, *lines)
     return EXIT_DIFFERENT if found else 0
 
@@ -98,11 +99,11 @@ def _count(wanted: Topology) -> str:
 
 @topology.command()
 def export(out: OutFile = None) -> None:
-    """Print definitions.json for a broker that loads it at boot, with users and hashed passwords."""
+    """Print a definitions.json file for the broker to load at boot, including users and password hashes."""
     found, added = boot_definitions(load_settings())
     if added:
         print_stderr(
-            f"[users] has no passwords, so the administrators in it are the logins of [bus]: {', '.join(added)}"
+            f"[users] has no passwords, so the logins in [bus] are exported as administrators: {', '.join(added)}"
         )
     text = msgspec.json.format(msgspec.json.encode(found))
     if out is None:

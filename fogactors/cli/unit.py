@@ -1,4 +1,4 @@
-"""The unit file with which systemd runs `fogactors up`."""
+"""Generate a systemd unit file for `fogactors up`."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from fogactors.text import printable
 
 OPTION: Final = "--service-file"
 MARGIN_S: Final = 5
-"""Seconds that systemd waits longer than the process gives itself for a stop."""
+"""Seconds that systemd waits in addition to the process's own shutdown timeout."""
 
 _PLAIN: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 
 _UNIT: Final = """\
-# The `fogactors up` of one user. To install it:
+# A user service that runs `fogactors up`. To install it:
 #     mkdir --parents ~/.config/systemd/user
 #     {command} > ~/.config/systemd/user/fogactors.service
 #     systemctl --user daemon-reload
 #     systemctl --user enable --now fogactors
-#     loginctl enable-linger                  # it runs from the boot on, also while you are not logged in
-# Its log: journalctl --user --unit fogactors
+#     loginctl enable-linger                  # Start at boot, and keep running while you are logged out.
+# To read the log: journalctl --user --unit fogactors
 
 [Unit]
 Description=fogactors: a broker, a store and workers
@@ -34,17 +34,17 @@ Description=fogactors: a broker, a store and workers
 Type=notify
 ExecStart={start}
 WorkingDirectory={folder}
-# Variables, such as FOGACTORS_LOG__LEVEL=warning, are not taken over from the shell. Name them here, or a file of them:
+# Variables such as FOGACTORS_LOG__LEVEL=warning are not inherited from the shell. Set them here or in a file:
 #Environment=
 #EnvironmentFile=
 Restart=on-failure
 RestartSec=1
-# Wrong settings or arguments, which a restart does not mend.
+# Exit code 2 means invalid settings or arguments, which a restart does not fix.
 RestartPreventExitStatus=2
-# It drains: only the main process gets the signal, and ends the others.
+# Signal only the main process, which drains and then stops its child processes.
 KillMode=mixed
 TimeoutStopSec={stop_s}
-# A task that runs out of memory is ended alone.
+# If a task runs out of memory, kill only its process and keep the service running.
 OOMPolicy=continue
 NoNewPrivileges=yes
 RestrictSUIDSGID=yes
@@ -61,8 +61,8 @@ def unit_file(words: Sequence[str], stop_budget_s: float) -> str:
     """Return the unit file.
 
     Args:
-        words: The arguments of the command, `--service-file` included.
-        stop_budget_s: Seconds that the process gives itself for a stop.
+        words: The command-line arguments, including `--service-file`.
+        stop_budget_s: The process's shutdown timeout, in seconds.
     """
     own = [sys.executable, "-m", "fogactors"]
     return _UNIT.format(
@@ -74,7 +74,7 @@ def unit_file(words: Sequence[str], stop_budget_s: float) -> str:
 
 
 def _quoted(word: str) -> str:
-    """Return a word as systemd reads it: with quotes, and without its specifiers and variables."""
+    """Quote an argument for systemd, and escape it so that specifiers and variables are not expanded."""
     word = word.replace("%", "%%")
     if _PLAIN.fullmatch(word):
         return word

@@ -1,1 +1,1 @@
-"""RabbitMQ nodes: what to do with one (`plan`), and how."""
+"""RabbitMQ node management: `plan` decides what to do, and the other modules do it."""

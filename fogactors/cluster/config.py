@@ -1,4 +1,4 @@
-"""The configuration of a sentinel: its node and the cluster, as in `[cluster]`."""
+"""The `[cluster]` settings, which describe a sentinel's node and its cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ STOP_DRAIN_S: Final = 30.0
 """How long a stopping node may take to transfer its clients and queue leaders."""
 
 PREFIX: Final = "rabbit"
-"""The part of a node's name before its host, by default."""
+"""The default prefix of a node name, which precedes the `@` and the host name."""
 
 
 def host_name() -> str:
@@ -23,7 +23,7 @@ def host_name() -> str:
 
 
 def node_name(name: str) -> str:
-    """Return the whole name of a node: `rabbit@rabbitmq1` for `rabbitmq1`."""
+    """Return the full node name, such as `rabbit@rabbitmq1` for `rabbitmq1`."""
     return name if "@" in name else f"{PREFIX}@{name}"
 
 
@@ -36,12 +36,13 @@ class ClusterConfig:
     """The keys of `[cluster]`. Host names are expanded to node names, and times are in seconds.
 
     Attributes:
-        node: RabbitMQ's name of the node, such as `rabbit@rabbitmq1`.
-        nodes: The names of all nodes, this one included.
-        data_dir: The folder that contains the node's own, RabbitMQ's MNESIA_BASE.
-        cookie_file: The Erlang cookie, which is copied to `data_dir`; empty: it is in the home directory already.
-        command: Words before each of RabbitMQ's programs, such as those that enter a container.
-        network: The network on which the nodes talk to each other; empty: every network of the host.
+        node: The RabbitMQ node name, such as `rabbit@rabbitmq1`.
+        nodes: The names of all nodes, including this one.
+        data_dir: The parent of the node's data directory (RabbitMQ's `MNESIA_BASE`).
+        cookie_file: The Erlang cookie file, which is copied to `data_dir`. If empty, the cookie must already be in the
+            home directory.
+        command: A prefix for every RabbitMQ command, for example to run it in a container.
+        network: The network for traffic between nodes. If empty, the node listens on all of the host's networks.
     """
 
     nodes: tuple[str, ...] = ("rabbitmq1", "rabbitmq2", "rabbitmq3")
@@ -63,7 +64,7 @@ class ClusterConfig:
 
     @property
     def stop_budget_s(self) -> float:
-        """The longest that a graceful stop may take, with a margin of 30 s."""
+        """The maximum duration of a graceful shutdown, including a margin of 30 seconds."""
         return self.stop_wait_s + STOP_DRAIN_S + self.stop_timeout_s + 30.0
 
     @property

@@ -1,8 +1,8 @@
-"""Runs RabbitMQ's own command line tools: documented commands only, each with a deadline.
+"""Run RabbitMQ's command-line tools. Only documented commands are used, and each has a timeout.
 
-Each run costs half a second of processor time or more, because it starts an Erlang machine of its own. So the sentinel
-runs them rarely, one at a time, and asks the port mappers first (`fogactors.cluster.peers`), which costs nothing. Only
-a command that goes through all queues runs beside another, so that the cluster can be looked at meanwhile.
+Each command starts an Erlang VM, which costs at least half a second of CPU time. The sentinel therefore runs commands
+rarely and one at a time, and first queries the port mappers (`fogactors.cluster.peers`), which is cheap. The exception
+is a command that iterates over all queues: it runs alongside the others, so that it does not block status checks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 CALL_S: Final = 60.0
 LONG_S: Final = 300.0
-"""Seconds for a command that goes through all queues."""
+"""The timeout in seconds for a command that iterates over all queues."""
 KILLED_S: Final = 5.0
 NAMED: Final = 5
 GROW_TRIES: Final = 5
@@ -36,7 +36,7 @@ class CtlFailed(FogError):
     """One of RabbitMQ's tools failed.
 
     `kind` is `refused` (wrong cookie), `unavailable` (no such node, or its broker is stopped), `timeout` or `failed`.
-    `output` is all that the tool printed.
+    `output` is the tool's complete output.
     """
 
     def __init__(
@@ -49,7 +49,10 @@ class CtlFailed(FogError):
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A node's view of its cluster. `partitions`: node to those that it does not see. `alarms`: (node, resource)."""
+    """A node's view of its cluster.
+
+    `partitions` maps each node to the nodes that it cannot reach. `alarms` contains `(node, resource)` pairs.
+    """
 
     members: frozenset[str]
     running: frozenset[str]
@@ -62,8 +65,8 @@ class Ctl:
 
     Args:
         node: The node that commands are sent to by default.
-        command: Words before each program, such as those that enter a container.
-        environment: The environment of the programs, which also names the node.
+        command: A prefix for every command, for example to run it in a container.
+        environment: The environment variables for the commands, which include the node name.
         timings: Internal timeouts and intervals.
     """
 
@@ -78,7 +81,7 @@ class Ctl:
         self._long = anyio.Lock()
 
     async def status(self, node: str | None = None) -> Status:
-        """Return the cluster as `node` sees it, by default our own. Raises `CtlFailed`."""
+        """Return the cluster status as reported by `node`, which defaults to the local node. Raises `CtlFailed`."""
         found = await self._list("cluster_status", node=node, timeout=self._status_s)
         return Status(
             members=frozenset(found["disk_nodes"]) | frozenset(found.get("ram_nodes", ())),
@@ -88,7 +91,7 @@ class Ctl:
         )
 
     async def is_responsive(self) -> bool:
-        """Return whether our own node answers a question for which it need not ask its peers, as a status does."""
+        """Return whether the local node replies to a query that, unlike `status`, does not involve its peers."""
         try:
             await self.run("rabbitmqctl", "-n", self._node, "-q", "list_vhosts", timeout=self._status_s)
         except CtlFailed:
@@ -96,13 +99,14 @@ class Ctl:
         return True
 
     async def forget(self, member: str, *, via: str) -> None:
-        """Remove `member`, which is stopped, from the cluster of `via`. This cannot be undone."""
+        """Remove the stopped node `member` from the cluster that `via` belongs to. This cannot be undone."""
         await self.run("rabbitmqctl", "-n", via, "-q", "forget_cluster_node", member, timeout=LONG_S, concurrent=True)
 
     async def grow(self, vhost: str) -> None:
-        """Add a replica of each quorum queue and stream of `vhost` on our node; this may be repeated.
+        """Add a replica of each quorum queue and stream in `vhost` to the local node. This is idempotent.
 
-        Raises `CtlFailed`, also if a queue has no replica after all tries: the tool reports success even then.
+        Raises `CtlFailed` if a command fails, or if a queue still has no replica after the last attempt. The tool
+        itself reports success in that case.
         """
         lacking: dict[str, str] = {}
         for _ in range(GROW_TRIES):
@@ -115,7 +119,7 @@ class Ctl:
             if not lacking:
                 return
             for name, kind in lacking.items():
-                if kind == "stream":  # `grow` leaves streams out, and without replicas they delay the stop of a node
+                if kind == "stream":  # `grow` skips streams, and a stream without replicas delays node shutdown.
                     await self.run("rabbitmq-streams", "-q", "add_replica", name, self._node, "--vhost", vhost)
         raise CtlFailed(f"{', '.join(sorted(lacking)[:NAMED])}: no replica on {self._node} yet", "failed")
 
@@ -136,16 +140,16 @@ class Ctl:
         return ""
 
     async def import_definitions(self, file: Path) -> None:
-        # By a file and not by standard input: with a pipe there the tool of RabbitMQ 4.3 fails now and then.
+        # Use a file, because the RabbitMQ 4.3 tool fails intermittently when its standard input is a pipe.
         await self.run("rabbitmqctl", "-q", "import_definitions", str(file), timeout=LONG_S, concurrent=True)
 
     async def parameters(self, node: str) -> dict[str, str]:
-        """Return the cluster's global parameters as JSON texts by name, asked of `node`. Raises `CtlFailed`."""
+        """Query `node` for the cluster's global parameters, and return their JSON values. Raises `CtlFailed`."""
         found = await self._list("list_global_parameters", node=node, timeout=self._status_s)
         return {each["name"]: each["value"] for each in found}
 
     async def set_parameter(self, name: str, value: str) -> None:
-        """Set a global parameter to a JSON text. Raises `CtlFailed`, also when the cluster has no majority."""
+        """Set a global parameter to a JSON value. Raises `CtlFailed`, for example if the cluster has no majority."""
         await self.run("rabbitmqctl", "-q", "set_global_parameter", name, value)
 
     async def users(self) -> dict[str, frozenset[str]]:
@@ -156,7 +160,7 @@ class Ctl:
         await self.run("rabbitmqctl", "-q", "delete_user", name)
 
     async def enable_feature_flags(self) -> None:
-        """Enable all stable feature flags. A node that was upgraded leaves new ones off."""
+        """Enable all stable feature flags. RabbitMQ does not enable new flags after an upgrade."""
         await self.run("rabbitmqctl", "-q", "enable_feature_flag", "all", timeout=LONG_S, concurrent=True)
 
     async def await_quorum_plus_one(self, timeout: float) -> None:
@@ -165,11 +169,11 @@ class Ctl:
         await self.run("rabbitmq-upgrade", "-t", str(seconds), "await_online_quorum_plus_one", timeout=seconds + 10.0)
 
     async def drain(self, timeout: float) -> None:
-        """Close our node to clients and move its queue leaders to other nodes. The next start undoes it."""
+        """Close the local node to clients and move its queue leaders elsewhere. A restart reverses this."""
         await self.run("rabbitmq-upgrade", "drain", timeout=timeout)
 
     async def _list(self, *words: str, node: str | None = None, timeout: float = CALL_S) -> Any:
-        """Ask `node` (by default our own) with rabbitmqctl, and return the parsed JSON. Raises `CtlFailed`."""
+        """Query `node` (the local node by default) with rabbitmqctl and parse the JSON reply. Raises `CtlFailed`."""
         asked = ("-n", node or self._node, "-q", *words, "--formatter", "json")
         text = await self.run("rabbitmqctl", *asked, timeout=timeout)
         start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)  # warnings may come first
@@ -179,18 +183,18 @@ class Ctl:
             raise CtlFailed(f"expected JSON, got {text.strip()[:200]!r}", "failed") from None
 
     async def run(self, program: str, *words: str, timeout: float = CALL_S, concurrent: bool = False) -> str:
-        """Run a program and return what it printed. Raises `CtlFailed`.
+        """Run a program and return its output. Raises `CtlFailed`.
 
-        `concurrent`: the command goes through all queues, and runs beside one that does not.
+        Set `concurrent` for a command that iterates over all queues, so that it does not block short commands.
         """
         shown = " ".join((program, *words))
         async with self._long if concurrent else self._short:
             done, output = await self._run([*self._command, program, *words], timeout)
         if done is None:
-            raise CtlFailed(f"{shown}: no answer within {timeout:g} s", "timeout")
+            raise CtlFailed(f"{shown}: timed out after {timeout:g} s", "timeout")
         if done != 0:
             kind = _kind(output)
-            raise CtlFailed(f"{shown} ended with {done}: {_reason(output)}", kind, output)
+            raise CtlFailed(f"{shown} exited with code {done}: {_reason(output)}", kind, output)
         return output
 
     async def _run(self, words: list[str], timeout: float) -> tuple[int | None, str]:
@@ -200,7 +204,7 @@ class Ctl:
             stdout=PIPE,
             stderr=STDOUT,
             env=self._environment,
-            start_new_session=True,  # so that the programs that it starts can be killed with it
+            start_new_session=True,  # This lets us kill its child processes too.
         )
         output = bytearray()
         try:
@@ -226,7 +230,7 @@ def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:
 
 
 def _reason(output: str) -> str:
-    """Return the first line that begins with "Error", with the text below it if that is all it says."""
+    """Return the first line that starts with "Error", plus the following lines if it contains no details."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     at = next((number for number, line in enumerate(lines) if line.startswith("Error")), None)
     count = 3 if at is None or lines[at] == "Error:" else 1

@@ -1,10 +1,10 @@
-"""A node's data directory, and what in it must survive a crash of the sentinel: three marks and a number.
+"""A node's data directory, and the sentinel state that must survive a crash: three marker files and a number.
 
-- `joining`: the node is about to become a member; the mark names the node that it joins.
-- `growing`: the node is a member, but its queues do not have their replicas on it yet.
-- `recover`: a person has decided that this data is what is left of the cluster; the mark names the nodes given up.
+- `joining`: The node is about to become a member. The marker contains the name of the node that it is joining.
+- `growing`: The node is a member, but does not have replicas of the queues yet.
+- `recover`: An operator has chosen to recover the cluster from this data. The marker lists the abandoned nodes.
 
-The number is the data's incarnation. It moves with the data.
+The number is the data's incarnation, which distinguishes newer data from older data. It is stored with the data.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fogactors.errors import FogError
 Mark = Literal["joining", "growing", "recover"]
 
 ARCHIVE: Final = "fog-aside"
-"""The folder for data that no cluster can use. It is kept until the next time, so that people can look at it."""
+"""The directory for data that no cluster can use. Operators can inspect it until the next archive replaces it."""
 
 
 class DataError(FogError):
@@ -29,12 +29,12 @@ class DataError(FogError):
 
 
 def private_file(path: Path, text: str) -> None:
-    """Write a file that only the server's account can read: the owner of its folder. Raises `OSError`."""
+    """Write a file that only the server's account, which owns the parent directory, can read. Raises `OSError`."""
     path.unlink(missing_ok=True)
     path.touch(mode=0o600)
     path.write_text(text, encoding="utf-8")
     path.chmod(0o400)
-    if os.geteuid() == 0:  # the server's account may be another
+    if os.geteuid() == 0:  # The server may run as a different user.
         owner = path.parent.stat()
         os.chown(path, owner.st_uid, owner.st_gid)
 
@@ -44,12 +44,12 @@ def _data_errors() -> Generator[None]:
     try:
         yield
     except OSError as error:
-        text = f"[cluster] data_dir: {error.strerror or error}: {error.filename}; it must be ours to write to"
+        text = f"[cluster] data_dir: {error.strerror or error}: {error.filename}; the directory must be writable"
         raise DataError(text) from error
 
 
 class DataDir:
-    """The data of one node, below `base`. Methods raise `DataError`."""
+    """One node's data in the directory `base`. Methods raise `DataError`."""
 
     def __init__(self, base: Path, node: str) -> None:
         self._base = base
@@ -65,41 +65,47 @@ class DataDir:
         return "joining" if self.marked("joining") else "kept"
 
     def has_khepri(self) -> bool:
-        """Return whether the node's metadata store is Khepri: RabbitMQ lists the feature beside the data."""
+        """Return whether the node's metadata store is Khepri, according to RabbitMQ's feature flags file."""
         return "khepri_db" in _read(self._base / f"{self._node}-feature_flags")
 
     def marked(self, mark: Mark) -> bool:
         return self._mark(mark).exists()
 
     def named(self, mark: Mark) -> tuple[str, ...]:
-        """Return the nodes that the mark names; none if there is no such mark."""
+        """Return the nodes listed in a marker, or an empty tuple if the marker does not exist."""
         return tuple(_read(self._mark(mark)).split())
 
     def mark(self, mark: Mark, *nodes: str) -> None:
-        """Write a mark that names `nodes`. It is on the disk when this returns: after a power cut a node that has just
-        begun must not look like one with data."""
+        """Write a marker that lists `nodes`.
+
+        The marker is synced to disk, so that after a power failure a new node is not mistaken for one that has data.
+        """
         self._write(self._mark(mark), "\n".join(nodes))
 
     @_data_errors()
     def unmark(self, mark: Mark) -> None:
-        """Remove a mark. It is gone from the disk when this returns: after a power cut a node with data must not look
-        like one that has just begun."""
+        """Remove a marker.
+
+        The removal is synced to disk, so that after a power failure a node that has data is not mistaken for a new one.
+        """
         self._mark(mark).unlink(missing_ok=True)
         self._sync()
 
     def incarnation(self) -> int:
-        """Return the number of the data; 0: there is none, or none that can be read."""
+        """Return the incarnation number, or 0 if it is missing or unreadable."""
         text = _read(self._number).strip()
         return int(text) if text.isdecimal() else 0
 
     def set_incarnation(self, incarnation: int) -> None:
-        """Give the data a new number. It is on the disk when this returns."""
+        """Write a new incarnation number and sync it to disk."""
         self._write(self._number, f"{incarnation}\n")
 
     @_data_errors()
     def archive(self) -> None:
-        """Make the node blank. Its data is renamed, not removed: that takes no time, and a person can undo it until the
-        next time. Only the plan may decide this."""
+        """Move the node's data to the archive, leaving the node blank. Call this only when the plan requires it.
+
+        Renaming is instant, and an operator can restore the data until the next archive replaces it.
+        """
         aside = self._base / ARCHIVE
         shutil.rmtree(aside, ignore_errors=True)
         aside.mkdir(parents=True)
@@ -108,19 +114,19 @@ class DataDir:
 
     @_data_errors()
     def clear_joining(self) -> None:
-        """Remove the data of an interrupted join. Without the mark `joining` nothing is removed."""
+        """Remove the data left by an interrupted join. Do nothing unless the `joining` marker exists."""
         if self.marked("joining"):
             for path in self._files():
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     def _files(self) -> list[Path]:
-        """Return the node's folder, and what RabbitMQ and we store beside it."""
+        """Return the node's directory and the related files that RabbitMQ and the sentinel store next to it."""
         endings = ("", "-feature_flags", "-plugins-expand", ".pid", ".incarnation")
         return [path for ending in endings if (path := self._base / f"{self._node}{ending}").exists()]
 
     @_data_errors()
     def _write(self, path: Path, text: str) -> None:
-        """Replace a file as a whole, and return when it is on the disk."""
+        """Replace a file atomically and sync it to disk."""
         self._base.mkdir(parents=True, exist_ok=True)
         fresh = path.with_name(f"{path.name}.new")
         with fresh.open("w", encoding="utf-8") as file:
@@ -142,7 +148,7 @@ class DataDir:
 
 
 def _read(path: Path) -> str:
-    """Return the text of a file; empty if it cannot be read."""
+    """Return the contents of a file, or an empty string if it cannot be read."""
     try:
         return path.read_text(encoding="utf-8")
     except (OSError, UnicodeError):

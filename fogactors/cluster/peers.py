@@ -1,4 +1,4 @@
-"""Looks at the other nodes: first whether their Erlang machine runs, which is cheap, then at their cluster status."""
+"""Inspect the other nodes: first check whether their Erlang VM is running, which is cheap, then get their status."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.plan import Peer, Reachability
 
 _NAMES_REQ: Final = b"\x00\x01n"
-"""The request for all names, with its length in front."""
+"""The port mapper request that lists all node names, with its length prefix."""
 _NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
 
 
 async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer, ...]:
-    """Return each node with its own cluster status. Those whose Erlang machine runs are asked one after the other."""
+    """Return each node with its view of the cluster. Nodes with a running Erlang VM are queried sequentially."""
     peers: list[Peer] = []
     for node, how in (await probe_peers(nodes, port)).items():
         if how != "up":
@@ -29,7 +29,7 @@ async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer
         try:
             status = await ctl.status(node)
         except CtlFailed as error:
-            # A broker that boots, or takes too long to answer, is one that nobody can rely on now.
+            # A broker that is still booting or replies too slowly cannot be relied on, so it counts as down.
             peers.append(Peer(name=node, reachability="refused" if error.kind == "refused" else "down"))
         else:
             peers.append(Peer(name=node, reachability="up", members=status.members, running=status.running))
@@ -37,7 +37,7 @@ async def inspect_peers(ctl: Ctl, nodes: Iterable[str], port: int) -> tuple[Peer
 
 
 async def probe_peers(nodes: Iterable[str], port: int) -> dict[str, Reachability]:
-    """Ask the port mappers of all nodes at once; see `probe_peer`. The result is in the order of `nodes`."""
+    """Call `probe_peer` for all nodes concurrently. The result is in the order of `nodes`."""
     found: dict[str, Reachability] = dict.fromkeys(nodes, "silent")
 
     async def ask(node: str) -> None:
@@ -50,9 +50,9 @@ async def probe_peers(nodes: Iterable[str], port: int) -> dict[str, Reachability
 
 
 async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability:
-    """Ask the Erlang port mapper of a node's host for the node. It costs milliseconds.
+    """Look up a node in its host's Erlang port mapper. This takes only milliseconds.
 
-    `up` means here that the node's Erlang machine runs; its broker may still boot.
+    Here, `up` only means that the node's Erlang VM is running. Its broker may still be booting.
     """
     name, _, host = node.partition("@")
     try:

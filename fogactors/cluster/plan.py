@@ -1,17 +1,17 @@
-"""Decides what a sentinel does next, as a pure function of what it sees.
+"""Decide a sentinel's next action, as a pure function of the observed cluster state.
 
-A node that has data starts, whatever else is unavailable: the brokers must come up after a power cut even if the store
-does not. Only a blank node waits, because it could do harm: as a cluster of its own, or as a voter without the messages
-that it had confirmed. A node with outdated data could do the same, so it is refused if the cluster or the store knows
-of later data. The nodes themselves are asked about their cluster. The store only tells which nodes are blank, and which
-of several blank nodes may begin.
+A node that has data starts even if everything else is unavailable, because the brokers must come up after a power
+failure even if the store does not. Only a blank node (one without data) waits, because it could do harm: it could form
+a separate cluster, or vote without the messages that it had confirmed. A node with outdated data could do the same, so
+it is blocked if the cluster or the store knows of newer data. Cluster membership comes from the nodes themselves. The
+store only records which nodes are blank, and which of several blank nodes may bootstrap the cluster.
 
-Some actions cannot be undone: `Bootstrap` makes a cluster, `Join` enters one, `ForgetThenJoin` removes a member from
-one, `WipeThenJoin` puts a node's data aside, and `Recover` gives up members whose data is lost. For each a function
-here checks its conditions (`_*_blocker`), and each is planned once more, on a fresh look, right before it is carried
-out. Only `Recover` needs a person's decision as well: `fogactors cluster recover`.
+Some actions cannot be undone: `Bootstrap` creates a cluster, `Join` joins one, `ForgetThenJoin` removes a member,
+`WipeThenJoin` archives a node's data, and `Recover` abandons members whose data is lost. Each has a `*_blocker`
+function that checks its preconditions, and each is planned again from a fresh view immediately before it runs. Only
+`Recover` also requires an operator's decision, given with `fogactors cluster recover`.
 
-`tests/cluster/model` runs this function through every order of looks, actions and faults.
+`tests/cluster/model` tests this function against every interleaving of polls, actions and faults.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ from typing import Literal
 from msgspec import Struct
 
 Reachability = Literal["unresolved", "silent", "down", "refused", "up"]
-"""The result of a look at a peer.
+"""The result of probing a peer.
 
-- `unresolved`: its name resolves to no address.
-- `silent`: its host does not answer.
-- `down`: its host answers, but no broker runs there, or not yet.
-- `refused`: its node refuses our cookie.
-- `up`: its node reports its cluster.
+- `unresolved`: Its host name does not resolve.
+- `silent`: Its host does not respond.
+- `down`: Its host responds, but the broker is not running or is still booting.
+- `refused`: Its node rejects our Erlang cookie.
+- `up`: Its node reports a cluster status.
 """
 
 _HOW = {
-    "unresolved": "its name resolves to nobody",
-    "silent": "its host does not answer",
+    "unresolved": "host name does not resolve",
+    "silent": "host does not respond",
     "down": "not running",
-    "refused": "refuses our cookie",
+    "refused": "rejects the Erlang cookie",
     "up": "running",
 }
 
 
 class Peer(Struct, frozen=True, kw_only=True):
-    """Another of the configured nodes.
+    """One of the other configured nodes.
 
-    `members` and `running` are its own view of its cluster, if it is up. Its sentinel announces the rest through the
-    store: it has no data (`blank`), or it had none and is about to join a node (`joins`).
+    If the peer is up, `members` and `running` are its view of its cluster. Its sentinel announces the other fields
+    through the store: `blank` means that it has no data, and `joins` is the node that it is about to join.
     """
 
     name: str
@@ -56,10 +56,11 @@ class Peer(Struct, frozen=True, kw_only=True):
 
 
 class StoreView(Struct, frozen=True, kw_only=True):
-    """What the store knows.
+    """The cluster state recorded in the store.
 
-    `master` holds the lease to begin a cluster. `incarnation` is the number of our node's latest data, as Redis or the
-    running peers know it; 0: none knows any. `recovering` is the node that is just becoming a cluster of its own.
+    `master` is the node that holds the lease to bootstrap a cluster. `incarnation` is the number of the local node's
+    latest data according to Redis or the running peers, or 0 if unknown. `recovering` is the node that is currently
+    recovering as a single-node cluster.
     """
 
     master: str | None = None
@@ -68,18 +69,21 @@ class StoreView(Struct, frozen=True, kw_only=True):
 
 
 class View(Struct, frozen=True, kw_only=True):
-    """All that a decision may depend on.
+    """All the inputs of a decision.
 
     Attributes:
-        node: Our own node.
-        nodes: All configured nodes, ours included.
-        data: Our node's data. `joining` is the rest of an interrupted join.
-        failed: With this data the server has ended by itself, or was not up in time.
-        members, running: Our node's view of its cluster, if it is up. If it has just begun one it is the only member.
-        peers: One for each other node; empty if they were not asked.
-        store: None while the store is unavailable.
-        incarnation: The number of our data, which grows; 0: an earlier version made the data, and gave it none.
-        abandoned: The nodes whose data a person has declared lost for good; None: no person has decided to recover.
+        node: The local node.
+        nodes: All configured nodes, including the local one.
+        data: The state of the local data. `joining` means that an interrupted join left it behind.
+        failed: Whether the server exited unexpectedly or did not start in time with this data.
+        members, running: The local node's view of its cluster, if it is up. A node that has just bootstrapped a cluster
+            is its only member.
+        peers: One entry for each other node, or empty if the peers were not queried.
+        store: The store's view, or `None` while the store is unavailable.
+        incarnation: The local data's incarnation number, which only increases. It is 0 for data created by an earlier
+            version.
+        abandoned: The nodes whose data an operator has declared permanently lost, or `None` if no recovery was
+            requested.
     """
 
     node: str
@@ -106,7 +110,7 @@ class Bootstrap(Struct, frozen=True):
 
 
 class Start(Struct, frozen=True):
-    """Start the node with the data that it has."""
+    """Start the node with its existing data."""
 
     reason: str
 
@@ -119,21 +123,21 @@ class Join(Struct, frozen=True):
 
 
 class ForgetThenJoin(Struct, frozen=True):
-    """Let `peer` remove our node, which has lost its data, from the cluster; then look again, and join."""
+    """Have `peer` remove the local node, which has lost its data, from the cluster. Then poll again and join."""
 
     peer: str
     reason: str
 
 
 class WipeThenJoin(Struct, frozen=True):
-    """Put aside the data, which the cluster of `peer` cannot use; then look again, and join."""
+    """Archive the local data, which the cluster of `peer` cannot use. Then poll again and join."""
 
     peer: str
     reason: str
 
 
 class Recover(Struct, frozen=True):
-    """Make the node a cluster of its own with the data that it has, and give up all other members."""
+    """Turn the node into a single-node cluster with its existing data, abandoning all other members."""
 
     reason: str
 
@@ -142,21 +146,23 @@ On = Literal["store", "lease", "peers", "node"]
 
 
 class Wait(Struct, frozen=True):
-    """Do nothing until the next look, because no action is safe yet. `on`: what the node waits for, on which the
-    longest wait depends."""
+    """Do nothing until the next poll, because no action is safe yet.
+
+    `on` specifies what the node is waiting for. The wait timeout restarts when it changes.
+    """
 
     reason: str
     on: On = "peers"
 
 
 class Block(Struct, frozen=True):
-    """Do nothing until a person changes something."""
+    """Do nothing until an operator intervenes."""
 
     reason: str
 
 
 class Ready(Struct, frozen=True):
-    """The node is up and in the cluster. `missing`: the configured nodes that are not running in it."""
+    """The node is up and in the cluster. `missing` lists the configured nodes that are not running in it."""
 
     missing: tuple[str, ...] = ()
 
@@ -172,13 +178,13 @@ def majority(count: int) -> int:
 def plan(view: View) -> Action:
     """Return the next action."""
     if view.abandoned is not None and (view.members == frozenset((view.node,)) or recovery_blocker(view) is None):
-        return Recover("a person has decided that its data is what is left of the cluster")
+        return Recover("an operator requested recovery of the cluster from this node's data")
     if view.server == "up":
         return _when_up(view)
     if view.data == "kept":
         return _with_data(view)
     if view.server == "starting":
-        return Wait("the node boots", "node")
+        return Wait("the node is booting", "node")
     if view.data == "joining":
         return _when_joining(view)
     return _when_blank(view)
@@ -194,7 +200,7 @@ def _when_up(view: View) -> Action:
         if reason := _majority_lost(view, view.members, view.node):
             return Block(reason)
         lost = _names(view.members - view.running)
-        return Wait(f"quorum lost: of {_names(view.members)} these do not run: {lost}", "node")
+        return Wait(f"quorum lost: the members are {_names(view.members)}; not running: {lost}", "node")
     return Ready(missing)
 
 
@@ -204,140 +210,155 @@ def _with_data(view: View) -> Action:
     if view.server == "starting":
         if reason := _majority_lost(view, _members(view), view.node):
             return Block(reason)
-        return Wait("the node boots with the data that it has", "node")
+        return Wait("the node is booting with its existing data", "node")
     if view.store is not None and view.store.incarnation > view.incarnation:
         return Block(_stale(view))
-    return Start("it has its data")
+    return Start("the node has existing data")
 
 
 def _when_joining(view: View) -> Action:
-    """Plan after an interrupted join. The node may be a member already, and the others may need it for their majority.
-    So it starts with the data that the join has left. It counts as blank only if that has failed, and a blank node
-    could go on."""
+    """Plan the next action after an interrupted join.
+
+    The node may already be a member, and the others may need it for their majority, so it starts with the data that the
+    join left behind. It is treated as blank only if that start failed and a blank node would be able to proceed.
+    """
     if view.failed:
         action = _when_blank(view)
         if isinstance(action, Bootstrap | Join | ForgetThenJoin):
             return action
-    return Start("its join was interrupted, and it may be a member already")
+    return Start("the node's join was interrupted, and it may already be a member")
 
 
 def _when_blank(view: View) -> Action:
     if view.store is None:
-        return Wait("it is blank, and Redis is away, which says who may begin and who is blank as well", "store")
+        return Wait("the node is blank, and Redis, which coordinates blank nodes, is unavailable", "store")
     refusing = [peer.name for peer in view.peers if peer.reachability == "refused"]
     if refusing:
-        return Block(f"{_names(refusing)} refuses our Erlang cookie; give all nodes the same [cluster] cookie_file")
+        return Block(f"{_names(refusing)} rejected the Erlang cookie; give all nodes the same [cluster] cookie_file")
     if not view.up:
         if reason := _bootstrap_blocker(view):
             return Wait(reason, "lease" if all(peer.blank for peer in view.peers) else "peers")
-        return Bootstrap("every node is here and blank, and this one holds the lease")
+        return Bootstrap("all nodes are present and blank, and this node holds the bootstrap lease")
     if reason := _split(view.up):
         return Block(reason)
     peer = view.up[0]
     if any(each.members != peer.members for each in view.up):
-        return Wait(f"{_names(each.name for each in view.up)} do not yet agree on who their members are")
+        return Wait(f"{_names(each.name for each in view.up)} do not yet agree on the cluster's members")
     if reason := _majority_lost(view, peer.members, peer.name):
         return Block(reason)
     if view.node in peer.members:
         if reason := _forget_blocker(view):
             return Wait(reason)
-        return ForgetThenJoin(peer.name, f"it has lost its data, and is still a member of {_names(peer.members)}")
+        return ForgetThenJoin(peer.name, f"the node has lost its data, but is still a member of {_names(peer.members)}")
     if reason := _join_blocker(view):
         return Wait(reason)
-    return Join(peer.name, f"it is blank, and no member of {_names(peer.members)}")
+    return Join(peer.name, f"the node is blank and is not a member of {_names(peer.members)}")
 
 
-# -- conditions of the actions that cannot be undone
+# -- preconditions of irreversible actions
 
 
 def _bootstrap_blocker(view: View) -> str | None:
-    """Require that every node is here and has no data, so that none has newer data. Only the holder of the lease may
-    begin, so that only one cluster is made."""
+    """Require that all nodes are present and blank, so that none can have newer data.
+
+    Only the lease holder may bootstrap, which ensures that only one cluster is created.
+    """
     if view.data == "kept" or view.store is None or {peer.name for peer in view.peers} | {view.node} != {*view.nodes}:
-        return "it has not seen all nodes"
+        return "this node has not seen all the other nodes"
     unknown = [f"{peer.name} ({_HOW[peer.reachability]})" for peer in view.peers if not peer.blank]
     if unknown:
-        return f"it is blank, and does not know what data these have: {', '.join(unknown)}"
+        return f"the node is blank, and these nodes may have data: {', '.join(unknown)}"
     if view.store.master != view.node:
-        return f"all nodes are blank, and {view.store.master or 'nobody yet'} holds the lease to begin"
+        return f"all nodes are blank, and {view.store.master or 'no node'} holds the bootstrap lease"
     return None
 
 
 def _join_blocker(view: View) -> str | None:
-    """Require that a majority of the cluster runs, and that it is the right cluster. A node that found no peer while it
-    joined is a cluster of its own for a moment. So a small cluster is joined only if no node outside it can have the
-    data of a larger one; a node that is about to join it as well has none."""
+    """Require that a majority of the cluster is running, and that it is the right cluster.
+
+    A node that finds no peer while joining briefly becomes a single-node cluster. A small cluster is therefore joined
+    only if no node outside it can hold a larger cluster's data. A node that is also about to join it has no such data.
+    """
     peer = view.up[0]
     members = peer.members
     if len(peer.running & members) < majority(len(members)):
-        return f"it is blank, and of {_names(members)} only {_names(peer.running)} run: no majority"
+        return f"the node is blank, and there is no majority of {_names(members)}; running: {_names(peer.running)}"
     if view.store is not None and view.store.recovering is not None:
-        return f"it is blank, and {view.store.recovering} still recovers; a member now could vote without any data"
+        return f"the node is blank, and {view.store.recovering} is recovering; a new member could vote without data"
     outside = [each for each in view.peers if each.name not in members and not each.blank and each.joins not in members]
     if outside and len(members) < majority(len(view.nodes)):
         unknown = ", ".join(f"{each.name} ({_HOW[each.reachability]})" for each in outside)
-        return f"it is blank, {_names(members)} may not be the whole cluster, and these may have its data: {unknown}"
+        return f"the node is blank, and {_names(members)} may not be the whole cluster; these may have data: {unknown}"
     return None
 
 
 def _forget_blocker(view: View) -> str | None:
-    """Require that all other members run and see each other. The node comes back as a voter without any messages, so
-    all that it had confirmed must be on a majority without it, even if one of two others lags behind."""
+    """Require that all other members are running and can reach each other.
+
+    The node rejoins as a voter without any messages. Everything that it had confirmed must therefore be stored on a
+    majority that excludes it, even if one of the two other nodes is lagging.
+    """
     others = view.up[0].members - {view.node}
     down = others - {peer.name for peer in view.up}
     for peer in view.up:
         down |= others - peer.running
     if down:
-        return f"it has lost its data, and may come back only when all others run; {_names(down)} does not, or not yet"
+        return f"the node has lost its data and can rejoin only when all others are running; waiting for {_names(down)}"
     if any(view.node in peer.running for peer in view.up):
-        return f"it has lost its data, and {_names(others)} still take it for running"
+        return f"the node has lost its data, but is still reported as running by {_names(others)}"
     return None
 
 
 def _wipe_blocker(view: View) -> str | None:
-    """Require that no cluster can use the data again: a majority of all nodes runs as one cluster without this node,
-    and with its data the node does not come up, or comes up and takes itself for a member."""
+    """Require that no cluster can ever use the data again.
+
+    A majority of all nodes must be running as one cluster that excludes this node. In addition, this node must either
+    fail to start with its data, or start and wrongly consider itself a member.
+    """
     inside = [peer for peer in view.up if view.node not in peer.members]
     if len(inside) < majority(len(view.nodes)) or len(inside) < len(view.up):
-        return "no majority in view that has forgotten it"
+        return "no reachable majority has removed the node"
     members = inside[0].members
     if any(peer.members != members for peer in inside) or not {peer.name for peer in inside} <= members:
-        return "those in view are not one cluster"
+        return "the reachable nodes do not form one cluster"
     if len(inside[0].running & members) < majority(len(members)):
-        return "they have no majority"
+        return "the reachable nodes have no majority"
     believes = view.server == "up" and members <= view.members
     if not believes and not view.failed:
-        return "it may come up with its data"
+        return "the node may still start with its data"
     return None
 
 
 def recovery_blocker(view: View) -> str | None:
-    """Return why the node must not become a cluster of its own with its data; None: it may. The data of a majority must
-    be lost for good: each of those nodes is blank, or a person has given it up and nothing runs there."""
+    """Return the reason why the node must not recover as a single-node cluster, or `None` if it may.
+
+    A majority of the nodes must have lost their data permanently. Each of them must be blank, or must be stopped and
+    abandoned by an operator.
+    """
     if view.data != "kept":
-        return f"{view.node} has no data to recover from; run this on the node that has kept its data"
+        return f"{view.node} has no data to recover from; run this command on the node that still has its data"
     members, abandoned = _members(view), view.abandoned or frozenset()
     running = [peer.name for peer in view.up if peer.name in members]
     if running:
-        return f"{_names(running)} runs and has data; recover only one node, and stop and give up the others"
+        return f"{_names(running)} is running and has data; recover only one node, and stop and abandon the others"
     known = [peer for peer in view.peers if peer.name in members]
     lost = {peer.name for peer in known if peer.blank or peer.name in abandoned}
     if len(members - lost) >= majority(len(members)):
         unknown = ", ".join(f"{peer.name} ({_HOW[peer.reachability]})" for peer in known if peer.name not in lost)
-        return f"a majority may come back with its data: start {unknown or 'the other nodes'}"
+        return f"a majority of the nodes may still have their data; start {unknown or 'the other nodes'}"
     return None
 
 
 def _wipe(view: View) -> WipeThenJoin:
     peer = view.up[0]
-    return WipeThenJoin(peer.name, f"it was forgotten by {_names(peer.members)} while it kept its data")
+    return WipeThenJoin(peer.name, f"the node has data, but was removed from the cluster by {_names(peer.members)}")
 
 
-# -- states that only a person can resolve
+# -- states that only an operator can resolve
 
 
 def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | None:
-    """Return an error if a majority of `members` has lost its data: waiting does not bring that back."""
+    """Return an error if a majority of `members` have lost their data, because waiting cannot fix that."""
     blank = {peer.name for peer in view.peers if peer.blank}
     if view.data == "blank":
         blank.add(view.node)
@@ -345,23 +366,26 @@ def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | 
     if len(members - lost) >= majority(len(members)):
         return None
     return (
-        f"{_names(lost)} lost their data, a majority of {_names(members)}, so the cluster cannot go on by itself; put "
-        f"their volumes back, or run `fogactors cluster recover` on {survivor}"
+        f"{_names(lost)} lost their data and are a majority of {_names(members)}, so the cluster cannot continue; "
+        f"restore their volumes, or run `fogactors cluster recover` on {survivor}"
     )
 
 
 def _stale(view: View) -> str:
-    """Return the error for data from before the node ran on another host. It lacks what the node confirmed there. The
-    word of the store is reason enough not to start the node, but not to put its data aside."""
+    """Return the error for data that predates a run of the node on another host.
+
+    Such data lacks the messages that the node confirmed there. The store's record is sufficient evidence to block the
+    start, but not to archive the data.
+    """
     host = view.node.rpartition("@")[2]
     return (
-        f"its data is older than what {view.node} ran with last, on another host or volume, and has forgotten what was "
-        f"confirmed there; stop it, and remove this host's volume: `docker volume rm <stack>_{host}-data`"
+        f"the data is older than what {view.node} last used on another host or volume, and lacks the messages "
+        f"confirmed there; stop the node and remove this host's volume: `docker volume rm <stack>_{host}-data`"
     )
 
 
 def _foreign_cluster(view: View) -> str | None:
-    """Return an error if a peer belongs to another cluster with data: only a person knows which one is right."""
+    """Return an error if a peer belongs to another cluster with data. Only an operator can choose between them."""
     foreign = [peer for peer in view.up if not peer.members & view.members]
     if not view.members or not foreign:
         return _split(view.up)
@@ -378,15 +402,15 @@ def _split(peers: Iterable[Peer]) -> str | None:
 
 def _two(one: frozenset[str], other: frozenset[str]) -> str:
     return (
-        f"there are two clusters, {_names(one)} and {_names(other)}; stop the nodes of the one whose data is worth "
-        "less, and remove their data"
+        f"there are two clusters, {_names(one)} and {_names(other)}; choose the one to keep, then stop the nodes of "
+        "the other and remove their data"
     )
 
 
 def _members(view: View) -> frozenset[str]:
-    """Return who is in the node's cluster; while it does not say so, all configured nodes may be."""
+    """Return the members of the node's cluster, or all configured nodes if the node has not reported any."""
     return view.members or frozenset(view.nodes)
 
 
 def _names(names: Iterable[str]) -> str:
-    return ", ".join(sorted(names)) or "nobody"
+    return ", ".join(sorted(names)) or "none"

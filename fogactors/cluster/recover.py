@@ -1,13 +1,13 @@
-"""Makes a node that has kept its data a cluster of its own, after the data of a majority was lost for good.
+"""Turn a surviving node into a single-node cluster after a majority of the nodes have permanently lost their data.
 
-RabbitMQ has no single command for it. Raft groups without a majority are shrunk to their local replica: the metadata
-store (Khepri), each quorum queue, and the coordinator of streams. RabbitMQ's developers provide functions for this,
-which only `rabbitmqctl eval` can call. Mnesia, the metadata store of 4.0 and 4.1, has to load what it has, and then to
-forget the other nodes. Every step may be repeated.
+RabbitMQ has no single command for this. Each Raft group without a majority is shrunk to its local replica: the metadata
+store (Khepri), every quorum queue, and the stream coordinator. RabbitMQ provides functions for this, but they can only
+be called with `rabbitmqctl eval`. Mnesia, the metadata store in 4.0 and 4.1, must be forced to load its local data and
+then forget the other nodes. Every step is idempotent.
 
-Streams keep their lost replicas. When the first node joins again, blank, the coordinator has a majority of stopped
-replicas and makes the one with the most messages the leader. To delete the lost replicas instead would stop a stream
-for good if its leader was on the remaining node (https://github.com/rabbitmq/rabbitmq-server/issues/16822).
+Streams keep their lost replicas. When the first blank node rejoins, the coordinator has a majority of stopped replicas
+and elects the one with the most messages as leader. Deleting the lost replicas instead would permanently stop any
+stream whose leader was on the surviving node (https://github.com/rabbitmq/rabbitmq-server/issues/16822).
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ case whereis(rabbit_stream_coordinator) of
     undefined -> ok;
     _ -> ra_server_proc:force_shrink_members_to_current_member({rabbit_stream_coordinator, node()})
 end."""
-# Not `rabbitmqctl forget_cluster_node`, which deletes the lost replicas of streams as well.
+# Avoid `rabbitmqctl forget_cluster_node`, which also deletes the lost replicas of streams.
 _OTHERS: Final = (
     "[ok = rabbit_db_cluster:forget_member(Node, false) || Node <- rabbit_nodes:list_members() -- [node()]]."
 )
 
 
 async def recover(ctl: Ctl, server: ServerProcess, *, khepri: bool) -> None:
-    """Give up all other members, with everything that only they had. Raises `CtlFailed`, `OSError`."""
+    """Abandon all other members, and any data that only they had. Raises `CtlFailed` or `OSError`."""
     if khepri:
         await server.start()
         await _until_done(ctl, "force_standalone_khepri_boot")
     else:
-        await server.stop(UP_S)  # without a majority it has paused, and would not load its data
+        await server.stop(UP_S)  # Without a majority, the server has paused and would not load its data.
         await ctl.run("rabbitmqctl", "force_boot")
         await server.start()
     await _until_done(ctl, "await_startup")
@@ -50,7 +50,7 @@ async def recover(ctl: Ctl, server: ServerProcess, *, khepri: bool) -> None:
 
 
 async def _until_done(ctl: Ctl, *words: str) -> None:
-    """Repeat a command while the node is about to come up."""
+    """Retry a command while the node is starting."""
     with anyio.move_on_after(UP_S):
         while True:
             try:

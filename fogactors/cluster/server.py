@@ -1,7 +1,7 @@
-"""Runs the RabbitMQ server as a process in a session of its own. Only the plan and the sentinel's stop end it.
+"""Run the RabbitMQ server as a process in a separate session. Only the plan or the sentinel's shutdown stops it.
 
-It is an object and not an actor, so that it outlives the actors that look after it: an error in one of them must not
-stop a healthy broker.
+The server is managed by a plain object rather than an actor, so that it outlives the sentinel's actors. An error in one
+of them must not stop a healthy broker.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ _NAMES = ".inetrc"
 
 
 def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of the server and of the tools: name, folder and cookie of the node, and the nodes' network.
-    Raises `ConfigError` when this host is not on that network."""
+    """Return the environment for the server and the tools, which sets the node's name, directory, cookie and network.
+
+    Raises `ConfigError` if this host is not on the configured network.
+    """
     ours = {
         "RABBITMQ_NODENAME": config.node,
         "RABBITMQ_MNESIA_BASE": config.data_dir,
-        # Without it the start script stays as the parent of the Erlang machine, and we would signal the script.
+        # Otherwise the start script remains the parent of the Erlang VM, and our signals would go to the script.
         "RABBITMQ_ALLOW_INPUT": "true",
         "ERL_EPMD_PORT": str(config.epmd_port),
     }
@@ -49,7 +51,7 @@ def environment(config: ClusterConfig, inherited: Mapping[str, str]) -> dict[str
 
 
 def install_cookie(config: ClusterConfig) -> None:
-    """Copy the cookie to where Erlang looks for it. Erlang refuses one that others can read. Raises `DataError`."""
+    """Copy the cookie to Erlang's location, with the private permissions that it requires. Raises `DataError`."""
     if not config.cookie_file:
         return
     cookie = Path(config.data_dir, ".erlang.cookie")
@@ -60,12 +62,14 @@ def install_cookie(config: ClusterConfig) -> None:
         private_file(fresh, text)
         fresh.rename(cookie)
     except (OSError, UnicodeError) as error:
-        raise DataError(f"[cluster] cookie_file {config.cookie_file} cannot be put to use: {error}") from error
+        raise DataError(f"cannot install [cluster] cookie_file {config.cookie_file}: {error}") from error
 
 
 def write_inetrc(config: ClusterConfig) -> None:
-    """Tell Erlang the address of its own host on the nodes' network: /etc/hosts of a container on several networks has
-    an address for each, in any order. Raises `DataError`."""
+    """Configure Erlang with this host's address on the cluster network. Raises `DataError`.
+
+    In a container with several networks, /etc/hosts lists an address for each of them in arbitrary order.
+    """
     if not config.network:
         return
     own = f'{{host, {_term(_address_in(IPv4Network(config.network)))}, ["{host_of(config.node)}"]}}.'
@@ -73,7 +77,7 @@ def write_inetrc(config: ClusterConfig) -> None:
         Path(config.data_dir).mkdir(parents=True, exist_ok=True)
         Path(config.data_dir, _NAMES).write_text(f'{own}\n{{hosts_file, ""}}.\n{{lookup, [file, native]}}.\n')
     except OSError as error:
-        raise DataError(f"the address of this node cannot be written to {config.data_dir}: {error}") from error
+        raise DataError(f"cannot write this node's address to {config.data_dir}: {error}") from error
 
 
 def _address_in(network: IPv4Network) -> IPv4Address:
@@ -83,7 +87,7 @@ def _address_in(network: IPv4Network) -> IPv4Address:
             probe.connect((str(next(iter(network.hosts()))), 9))  # sends nothing, but selects the address
         address = IPv4Address(probe.getsockname()[0])
     if address not in network:
-        raise ConfigError(f"[cluster] network: this host has no address in {network}; attach it, or correct the key")
+        raise ConfigError(f"[cluster] network: this host has no address in {network}; attach it or correct the setting")
     return address
 
 
@@ -93,7 +97,10 @@ def _term(address: IPv4Address) -> str:
 
 
 class ServerProcess:
-    """One server process at a time. `started_at` is a time of `time.monotonic`, `starts` the number of starts."""
+    """A manager for one server process at a time.
+
+    `started_at` is the `time.monotonic` time of the last start, and `starts` is the number of starts.
+    """
 
     def __init__(self, config: ClusterConfig, environment: Mapping[str, str]) -> None:
         self._config = config
@@ -112,13 +119,13 @@ class ServerProcess:
 
     @property
     def returncode(self) -> int | None:
-        """Return the exit code of the last process; None while it runs, or if there was none."""
+        """The exit code of the last process, or `None` if it is still running or was never started."""
         return self._process.returncode if self._process is not None else None
 
     async def start(self, *, join: str | None = None) -> None:
-        """Start the server if none runs. Raises `OSError`.
+        """Start the server unless it is already running. Raises `OSError`.
 
-        `join`: the node whose cluster a blank node joins while it boots, before clients find its ports open.
+        If `join` is given, a blank node joins that node's cluster during boot, before it opens its ports to clients.
         """
         if self.running:
             return
@@ -135,15 +142,15 @@ class ServerProcess:
             stdout=None,
             stderr=None,
             env={**self._environment, "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{known} {arguments}".strip()},
-            start_new_session=True,  # so that neither Ctrl-C nor the end of our session reaches it
+            start_new_session=True,  # This shields the server from Ctrl-C and from the end of our session.
         )
 
     async def wait(self) -> int | None:
-        """Wait until the server has ended, and return its exit code. Return at once if there is none."""
+        """Wait for the server to exit and return its exit code. Return `None` immediately if it was never started."""
         return await self._process.wait() if self._process is not None else None
 
     async def stop(self, timeout: float) -> bool:
-        """Ask the server to end, and kill it after `timeout` seconds. Return whether it ended in order."""
+        """Terminate the server, and kill it after `timeout` seconds. Return whether it stopped gracefully."""
         process = self._process
         if process is None or process.returncode is not None:
             return True

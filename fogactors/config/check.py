@@ -1,6 +1,6 @@
-"""Check settings for `fogactors check`: contradictions, unwise combinations, and task modules that cannot be imported.
+"""The rules of `fogactors check`: conflicting settings, risky combinations and task modules that fail to import.
 
-Each rule is a function of the settings; only `unimportable` and `overlong` also need the task modules.
+Each rule is a function of the settings. Only `unimportable` and `overlong` also need the task modules.
 """
 
 from __future__ import annotations
@@ -18,13 +18,12 @@ from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.times import time_limit_error
 
 SILENT_CLIENT_S: Final = 90.0
-"""The longest time until the broker notices a silent client and delivers its tasks again."""
+"""The maximum time in seconds until the broker detects an unresponsive client and redelivers its tasks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem with a dotted key: an `error` prevents the start, with a `warning` the program may not work as
-    meant."""
+    """A problem with one setting. An `error` prevents startup; a `warning` indicates possibly unintended behavior."""
 
     level: Literal["error", "warning"]
     key: str
@@ -50,8 +49,8 @@ def _shutdown(settings: Settings) -> Iterator[Finding]:
     timeout_s, drain_s = settings.shutdown.timeout_s, settings.executor.drain_s
     if drain_s < timeout_s < drain_s + DRAIN_MARGIN_S:
         text = (
-            f"{timeout_s} leaves less than {DRAIN_MARGIN_S:g} s after [executor] drain_s = {drain_s}; what does not "
-            "finish in the drain may not be handed back in time, and is then delivered again at the cost of an attempt"
+            f"{timeout_s} leaves less than {DRAIN_MARGIN_S:g} s after [executor] drain_s = {drain_s}; tasks that do "
+            "not finish during the drain may not be requeued in time, and their redelivery then counts as an attempt"
         )
         yield Finding("warning", "shutdown.timeout_s", text)
 
@@ -59,7 +58,7 @@ def _shutdown(settings: Settings) -> Iterator[Finding]:
 def _heartbeat(settings: Settings) -> Iterator[Finding]:
     beat = settings.heartbeat
     if beat.ttl_s < 2 * beat.interval_s:
-        text = f"{beat.ttl_s} is less than twice interval_s = {beat.interval_s}; one late beat would look like a crash"
+        text = f"{beat.ttl_s} is less than twice interval_s = {beat.interval_s}; a late heartbeat would signal a crash"
         yield Finding("error", "heartbeat.ttl_s", text)
     if beat.loop_dead_s < beat.loop_blocked_s:
         text = f"{beat.loop_dead_s} is less than loop_blocked_s = {beat.loop_blocked_s}; there would be no warning"
@@ -69,15 +68,15 @@ def _heartbeat(settings: Settings) -> Iterator[Finding]:
 def _ports(settings: Settings) -> Iterator[Finding]:
     probe, metrics = settings.probe, settings.metrics
     if metrics.port and (metrics.host, metrics.port) == (probe.host, probe.port):
-        yield Finding("error", "metrics.port", f"{metrics.port} is [probe] port as well; the sink needs both")
+        yield Finding("error", "metrics.port", f"{metrics.port} is also the [probe] port; use two different ports")
 
 
 def _results(settings: Settings) -> Iterator[Finding]:
     store, bus = settings.store, settings.bus
     if store.result_ttl_s <= SILENT_CLIENT_S:
         text = (
-            f"{store.result_ttl_s} is not more than the {SILENT_CLIENT_S:g} s in which the broker notices a silent "
-            "worker; a task delivered again later would be recorded a second time"
+            f"{store.result_ttl_s} must exceed the {SILENT_CLIENT_S:g} s that the broker takes to detect an "
+            "unresponsive worker; otherwise a redelivered task would be recorded a second time"
         )
         yield Finding("warning", "store.result_ttl_s", text)
     if store.result_inline_bytes > bus.max_body_bytes:
@@ -99,7 +98,7 @@ def unimportable(settings: Settings) -> Iterator[Finding]:
 
 
 def overlong(settings: Settings, registry: Registry = default_registry) -> Iterator[Finding]:
-    """Find tasks with a longer time limit than the broker waits for them."""
+    """Find tasks whose time limit is too long for the broker's consumer timeout."""
     for definition in registry.definitions():
         problem = time_limit_error(definition.settings.time_limit, settings.bus.max_time_limit_s)
         if problem is not None:

@@ -1,4 +1,4 @@
-"""Build the definitions that a RabbitMQ node imports from the settings."""
+"""Convert the settings to the definitions that a RabbitMQ node imports."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from fogactors.wire.definitions import definitions
 
 
 def broker_definitions(settings: Settings, *, queues: bool) -> Mapping[str, Any]:
-    """Return what RabbitMQ imports: the virtual host of `[bus] url`, users, permissions, policies and exchanges, and
-    with `queues` also queues and bindings."""
+    """Return the RabbitMQ definitions for the virtual host in `[bus] url`.
+
+    They contain users, permissions, policies and exchanges. If `queues` is true, they also contain queues and bindings.
+    """
     vhost = _vhost(settings)
     whole = definitions(topology_of(settings), vhost)
     if not queues:
@@ -25,10 +27,10 @@ def broker_definitions(settings: Settings, *, queues: bool) -> Mapping[str, Any]
 
 
 def boot_definitions(settings: Settings) -> tuple[Mapping[str, Any], list[str]]:
-    """Return what a blank RabbitMQ can load at its first boot, and the users that were added for that.
+    """Return the definitions that a blank RabbitMQ node loads at its first boot, and the names of any users added.
 
-    A broker that loads definitions creates no user itself, not even `guest`. So if `[users]` has no passwords, the
-    logins of `[bus] management_url` and `url` become administrators, by default `guest`.
+    A broker that loads definitions does not create any users itself, not even `guest`. If `[users]` has no passwords,
+    the logins in `[bus] management_url` and `url` are therefore added as administrators. The fallback is `guest`.
     """
     whole = broker_definitions(settings, queues=True)
     if whole["users"]:

@@ -1,4 +1,4 @@
-"""The memory of the container that this process runs in, and the part of it that tasks get."""
+"""The memory limit of this process's container, and the share of it that is available to tasks."""
 
 from __future__ import annotations
 
@@ -6,54 +6,54 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 OWN_MB: Final = 192
-"""MiB that an executor's container needs beside its running tasks: some 80 for the executor itself, and the rest for
-worker processes that wait for their next task and for files in /tmp."""
+"""The memory in MiB that an executor's container needs in addition to its running tasks. The executor itself uses about
+80 MiB, and the rest is for idle worker processes and files in /tmp."""
 
 _NO_LIMIT: Final = 1 << 60
 
 
 def task_memory_mb(asked_mb: int, limit_mb: int | None) -> int:
-    """Return the MiB that the running tasks of this process share; 0: what their tiers have.
+    """Return the memory in MiB that this process's running tasks share, or 0 if only their tiers limit them.
 
     Args:
-        asked_mb: `[node] memory_mb`; 0: not set.
-        limit_mb: what the container has; `None`: no limit.
+        asked_mb: The value of `[node] memory_mb`, or 0 if it is not set.
+        limit_mb: The container's memory limit, or `None` if it has no limit.
     """
     if limit_mb is None:
         return asked_mb
-    free_mb = limit_mb - min(OWN_MB, limit_mb // 4)  # a small container is one for small tasks
+    free_mb = limit_mb - min(OWN_MB, limit_mb // 4)  # Small containers run small tasks, so reserve less.
     return min(asked_mb or free_mb, free_mb)
 
 
 def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> str:
-    """Return what to tell the operator of a container with less memory than a tier needs; empty: it has enough.
+    """Return a warning if the container has less memory than a tier needs, or an empty string otherwise.
 
     Args:
-        largest: the largest tier that this process serves.
-        largest_mb: `[tiers.<largest>] memory_mb`.
-        limit_mb: what the container has; `None`: no limit.
+        largest: The largest tier that this process serves.
+        largest_mb: The value of `[tiers.<largest>] memory_mb`.
+        limit_mb: The container's memory limit, or `None` if it has no limit.
     """
     free_mb = task_memory_mb(0, limit_mb)
     if limit_mb is None or free_mb >= largest_mb:
         return ""
     return (
-        f"the container's {limit_mb} MiB of memory leave {free_mb} MiB to tasks, less than [tiers.{largest}] memory_mb "
-        f"= {largest_mb}: fewer tasks run at once, and none gets more; give the container {largest_mb + OWN_MB} MiB"
+        f"the container's {limit_mb} MiB limit leaves {free_mb} MiB for tasks, less than [tiers.{largest}] memory_mb = "
+        f"{largest_mb}, which limits concurrency and memory per task; give the container {largest_mb + OWN_MB} MiB"
     )
 
 
 def memory_limit_mb(root: Path = Path("/")) -> int | None:
-    """Return the smallest memory limit of the control groups that this process is in, in MiB; `None`: there is none.
+    """Return the smallest memory limit among this process's control groups in MiB, or `None` if there is no limit.
 
     Args:
-        root: where `proc` and `sys` are.
+        root: The directory that contains `proc` and `sys`.
     """
     limits = [limit for file in _files(root) if (limit := _limit(file)) is not None]
     return min(limits) >> 20 if limits else None
 
 
 def _files(root: Path) -> list[Path]:
-    """Return the files with a limit of this process's memory group and of all around it, whether they exist or not."""
+    """Return the paths of the memory limit files for this process's cgroup and its ancestors. Some may not exist."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:  # not Linux
@@ -67,7 +67,7 @@ def _files(root: Path) -> list[Path]:
             top, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
         else:
             continue
-        # In a container the path may be the one on the host, which is not there: then the top is the container's group.
+        # In a container, the path may exist only on the host. The top directory is then the container's group.
         group = PurePosixPath(path.lstrip("/"))
         files += [top / each / name for each in (group, *group.parents)]
     return files
@@ -78,5 +78,5 @@ def _limit(file: Path) -> int | None:
         text = file.read_text().strip()
     except OSError:
         return None
-    # No limit is "max" in version 2, and in version 1 a number that no machine has.
+    # cgroup v2 represents "no limit" as "max", and v1 as a very large number.
     return int(text) if text.isdecimal() and int(text) < _NO_LIMIT else None

@@ -1,11 +1,11 @@
 """Read frozen dataclasses from a TOML file, the environment and secret files.
 
-A field of the root is a table: a dataclass is `[table]`, and a dataclass within it `[table.<field>]`. A tuple of
-dataclasses is any number of tables `[table.<name>]`, in order; the type of their field `name` says which names are
-allowed. Names with a dot are quoted, `[table."a.b"]`.
+Each field of the root class is a table. A dataclass maps to `[table]`, and a nested dataclass to `[table.<field>]`. A
+tuple of dataclasses maps to any number of ordered `[table.<name>]` tables, called rows, and the type of their `name`
+field determines which names are valid. Names that contain a dot are quoted, as in `[table."a.b"]`.
 
-msgspec checks types and ranges. The messages are ours: users need the table, the key and the nearest valid name, not a
-Python type and a JSON path.
+msgspec validates types and ranges, but this module writes the error messages. Users need the table, the key and the
+closest valid name, rather than a Python type and a JSON path.
 """
 
 from __future__ import annotations
@@ -33,19 +33,21 @@ _IGNORED: Final = "FOGACTORS_TEST_"
 _ROW_NAME: Final = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _NO_WORD: Final = re.compile(r"[^A-Za-z0-9_]")
 SECRET_KEYS: Final = (".password", ".password_sha256", ".token")
-"""The ends of the keys whose values are never printed."""
+"""The suffixes of keys whose values are never printed."""
 
 
 def setting_error(source: str, key: str, text: str) -> ConfigError:
-    """Return an error with the source, the table, the key and what is wrong. A dotted key that ends with a quote is a
-    table."""
+    """Return an error that names the source, table, key and problem. A key that ends with a quote denotes a table."""
     table, _, last = ("", "", key) if key.endswith('"') else key.rpartition(".")
     return ConfigError(f"[{table}] {last}: {text}" if table else f"[{last}]: {text}", key=key, source=source)
 
 
 def env_name(key: str) -> str:
-    """Return the variable for a dotted key, such as `FOGACTORS_EXECUTOR__DRAIN_S` for `executor.drain_s`. In quoted
-    names every other character becomes `_`: `FOGACTORS_QUEUES__AUDIT_EVENTS__TYPE` is `queues."audit.events".type`."""
+    """Return the environment variable for a dotted key, such as `FOGACTORS_EXECUTOR__DRAIN_S` for `executor.drain_s`.
+
+    In quoted names, each character other than a letter or digit becomes `_`. For example, `queues."audit.events".type`
+    becomes `FOGACTORS_QUEUES__AUDIT_EVENTS__TYPE`.
+    """
     parts = key.split('"')
     parts[1::2] = [_NO_WORD.sub("_", name) for name in parts[1::2]]
     return _PREFIX + "".join(parts).replace(".", "__").upper()
@@ -65,7 +67,7 @@ def _variables(*keys: str) -> list[str]:
 
 
 def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
-    """Return a copy of `env` that sets these dotted keys, without their other variables. `None` values are skipped."""
+    """Return a copy of `env` that sets these dotted keys and omits their aliases. `None` values are skipped."""
     result = dict(env)
     for key, value in values.items():
         if value is not None:
@@ -114,19 +116,19 @@ def _parse(path: Path) -> dict[str, Any]:
         raise ConfigError(f"line {line}: malformed TOML: {what}", source=str(path)) from None
 
 
-@cache  # Python evaluates annotations again at each call, and a file may have hundreds of queues
+@cache  # Python re-evaluates annotations on each call, and a file may have hundreds of queues.
 def _hints(kind: Any) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 
 def _row_type(hint: Any) -> Any:
-    """Return the dataclass of a tuple's rows; None: the hint is no tuple of dataclasses."""
+    """Return the row type of a tuple of dataclasses, or `None` for any other type hint."""
     kind = get_args(hint)[0] if get_origin(hint) is tuple else None
     return kind if is_dataclass(kind) else None
 
 
 def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
-    """Yield each table and key that there may be, for suggestions. Tables of rows have no names here."""
+    """Yield every valid table and key, for suggestions. Row tables are listed without their row names."""
     for key, hint in _hints(kind).items():
         if is_dataclass(hint):
             yield from _keys(hint, dotted(table, key))
@@ -138,7 +140,7 @@ def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
 
 @dataclass(slots=True)
 class _Reader:
-    """Builds the tables in their order, and notes the source of each value."""
+    """A reader that builds the tables in order and records the source of each value."""
 
     root: type
     file: str
@@ -174,7 +176,7 @@ class _Reader:
             for row in default:
                 yield self._table(kind, dotted(name, row.name), row, {}, row.name)
             return
-        # The rows of the file replace the default ones: a mixture of both would surprise.
+        # Rows in the file replace the default rows, because merging the two would be surprising.
         rows = self._content(name, content)
         if not rows and default:
             raise setting_error(
@@ -182,15 +184,16 @@ class _Reader:
             )
         for row, table in rows.items():
             if expected := _expected_name(_hints(kind)["name"], row):
-                raise setting_error(self.file, name, f"{_shown(row)} is no name; expected {expected}")
+                raise setting_error(self.file, name, f"{_shown(row)} is not a valid name; expected {expected}")
             yield self._table(kind, dotted(name, row), None, table, row)
 
     def _table(self, kind: Any, name: str, default: object, content: object, row: str = "") -> Any:
         """Build one table.
 
         Args:
-            default: Has the default values; None: the dataclass has them, and some keys may be required.
-            row: The table's own name, if it is one of several.
+            default: An instance with the default values. If `None`, the dataclass's defaults apply, and some keys may
+                be required.
+            row: The row name, if the table is a row.
         """
         table, hints, arguments = self._content(name, content), _hints(kind), dict[str, Any]()
         keys = [each for each in fields(kind) if not (row and each.name == "name")]
@@ -213,7 +216,7 @@ class _Reader:
             else:
                 needed = ", ".join(each.name for each in keys if each.default is MISSING)
                 raise setting_error(
-                    self.file, full, f"missing; each table of [{name.partition('.')[0]}] states {needed}"
+                    self.file, full, f"missing; each table of [{name.partition('.')[0]}] requires {needed}"
                 )
         return kind(**arguments)
 
@@ -223,7 +226,7 @@ class _Reader:
         return cast("dict[str, object]", content)
 
     def _given(self, full: str, hint: Any, table: Mapping[str, object], key: str) -> tuple[Any, str] | None:
-        """Return a value and its source; None: it is not set."""
+        """Return a value and its source, or `None` if it is not set."""
         self.variables[env_name(full)] = None
         found = list(self._from_env(full, hint)) or list(self._from_file(full, hint, table.get(key)))
         for value, source in found[1:]:
@@ -278,8 +281,7 @@ def _secret(name: str, path: str) -> str:
 
 
 def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool = False, is_secret: bool = False) -> Any:
-    """Check a value. Text from the environment becomes the type that the key has; secrets are not repeated in
-    errors."""
+    """Validate a value, converting text from the environment to the key's type. Errors never include secrets."""
     info = inspect.type_info(hint)
     given = value
     if is_text and isinstance(info, inspect.VarTupleType):
@@ -292,7 +294,7 @@ def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool =
 
 
 def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
-    """Return a type in words: `a number` for a value of another type, `a number > 0` for one out of range."""
+    """Describe the expected type: `a number` if the value has the wrong type, `a number > 0` if it is out of range."""
     match info:
         case inspect.Metadata():
             return cast("dict[str, str]", info.extra_json_schema)["description"]
@@ -319,7 +321,7 @@ def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
 
 
 def _expected_name(hint: Any, row: str) -> str:
-    """Return what the name of a row must be; empty: it is valid."""
+    """Describe a valid row name, or return an empty string if `row` is valid."""
     info = inspect.type_info(hint)
     if not isinstance(info, inspect.Metadata):
         return "" if _ROW_NAME.fullmatch(row) else "lower-case letters, digits and single _"
@@ -334,7 +336,7 @@ def _expected_name(hint: Any, row: str) -> str:
 
 
 def _shown(value: object) -> str:
-    """Return a value for an error: short, on one line, as in TOML, without passwords."""
+    """Format a value for an error message, as one short line of TOML without passwords."""
     match value:
         case dict():
             return "a table"
@@ -352,12 +354,12 @@ def _quoted(text: str) -> str:
 
 
 def _word(name: str) -> str:
-    """Return a name from the file for an error. In TOML it may contain line breaks."""
+    """Format a name for an error message. Names in TOML may contain line breaks."""
     return name if name.isprintable() else _quoted(name)
 
 
 def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
-    """Suggest the nearest name here, or else in another table, or else list the names here."""
+    """Suggest the closest name in this table or, failing that, in another. Otherwise, list this table's names."""
     here = list(here)
     if near := difflib.get_close_matches(name, here, n=1):
         return f"; did you mean {near[0]}?"
@@ -367,13 +369,13 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
     return f"; known: {', '.join(here)}" if here else ""
 
 
-# Greedy up to the last @, because a password may contain one: it rather hides too much.
+# Match up to the last @, because a password may contain one. It is safer to hide too much than too little.
 _PASSWORD = re.compile(r"((?:://|^)[^:@/\s]*:(?!//)).*(@)", re.DOTALL)
 _PARAMETER = re.compile(r"([?&](?:password|passwd|secret|token)=)[^&#\s]*", re.IGNORECASE)
 
 
 def masked(value: object) -> str:
-    """Return a value as text to print: not text as in TOML, and passwords in URLs as `***`."""
+    """Format a value for display. Passwords in URLs become `***`, and values other than strings use TOML syntax."""
     if isinstance(value, str):
         return _PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1***\2", value))
     if isinstance(value, tuple | list):

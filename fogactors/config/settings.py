@@ -24,7 +24,7 @@ from fogactors.wire.url import MEMORY, with_quoted_login
 
 DEFAULT_FILE: Final = "actors.toml"
 URL_VARIABLE: Final = "FOGACTORS_URL"
-"""Names the broker and the store of a client."""
+"""The environment variable that specifies both the broker and the store for a client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,8 +40,7 @@ class Settings(Tables):
     obsolete: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
 
     def items(self) -> Iterator[tuple[str, object]]:
-        """Yield each dotted key with its value, such as `executor.drain_s`, `tiers.light.cpu` and
-        `dlq.failed.max_replays`, in the order of the file."""
+        """Yield each dotted key, such as `executor.drain_s` or `tiers.light.cpu`, with its value, in file order."""
         for table in fields(Tables):
             if isinstance(rows := getattr(self, table.name), tuple):
                 for row in cast("tuple[Any, ...]", rows):
@@ -77,16 +76,18 @@ def _items(prefix: str, table: Any, without: str = "") -> Iterator[tuple[str, ob
 
 
 def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Settings:
-    """Read the settings: the environment (`FOGACTORS_<TABLE>__<KEY>`, or the same with `_FILE` for a file that holds
-    the value) wins over the file, and the file over the defaults. `FOGACTORS_URL` names the broker and the store where
-    nothing else does.
+    """Load the settings from the environment, the configuration file and the defaults, in that order of precedence.
+
+    Environment variables are named `FOGACTORS_<TABLE>__<KEY>`. With the suffix `_FILE`, a variable names a file that
+    contains the value. `FOGACTORS_URL` specifies the broker and the store unless they are configured elsewhere.
 
     Args:
-        path: None: `actors.toml` in the working directory.
-        default_ok: Whether that file may be missing.
+        path: The configuration file, or `None` for `actors.toml` in the working directory.
+        env: The environment variables.
+        default_ok: Whether the default file may be missing.
 
     Raises:
-        ConfigError: One line with the source, the table, the key and what is wrong.
+        ConfigError: A setting is invalid. The one-line message names the source, table, key and problem.
     """
     if path is None and (Path(DEFAULT_FILE).exists() or not default_ok):
         path = Path(DEFAULT_FILE)
@@ -99,13 +100,16 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
 
 
 def with_urls(env: Mapping[str, str], *, bus: str | None = None, store: str | None = None) -> dict[str, str]:
-    """Return the environment with these URLs instead of its own, where they are given."""
+    """Return a copy of the environment in which the given URLs replace the configured ones."""
     return override(env, {"bus.url": bus, "store.url": store})
 
 
 def _with_url(settings: Settings, url: str) -> Settings:
-    """Return settings that use this URL where they name no broker or no store: by default, or in a copy of the sample
-    file. `memory://` in a variable or in the code is a choice, and so is `memory://shop`."""
+    """Return settings that use `url` for the broker or store if it is not configured.
+
+    `memory://` counts as unconfigured if it comes from the defaults or a copy of the sample file. It counts as a
+    deliberate choice if it comes from a variable or from code, as does a named URL such as `memory://shop`.
+    """
     unnamed: list[str] = []
     for table, each in (("bus", settings.bus.url), ("store", settings.store.url)):
         if each == MEMORY and not settings.source(f"{table}.url").startswith("FOGACTORS_"):
@@ -120,7 +124,7 @@ def _with_url(settings: Settings, url: str) -> Settings:
 
 
 def _with_complete_urls(settings: Settings) -> Settings:
-    """Add the login of `[node] user` to the URLs, and the options of `[tls]`."""
+    """Add the credentials of `[node] user` and the `[tls]` options to the URLs."""
     user = next((each for each in settings.users if each.name == settings.node.user), None)
 
     def complete(url: str) -> str:
@@ -140,7 +144,7 @@ def _with_complete_urls(settings: Settings) -> Settings:
 
 _SECURE: Final = {"amqp": "amqps", "http": "https", "redis": "rediss"}
 _PORTS: Final = {"amqp": (5672, 5671), "http": (15672, 15671)}
-"""The customary ports without and with TLS. Redis has one for both."""
+"""The standard ports without and with TLS. Redis uses the same port for both."""
 _TLS_OPTIONS: Final = {
     "amqps": ("cafile", "certfile", "keyfile"),
     "https": ("cafile", "certfile", "keyfile"),
@@ -149,8 +153,7 @@ _TLS_OPTIONS: Final = {
 
 
 def with_tls(url: str, tls: TlsSettings) -> str:
-    """Return the URL for TLS, if it is enabled: with the secure scheme and port, and with the files as options, unless
-    the URL has them already."""
+    """If TLS is enabled, return the URL with the secure scheme and port, and any missing certificate options."""
     scheme, separator, rest = url.partition("://")
     secure = _SECURE.get(scheme, scheme)
     if not tls.enabled or not separator or secure not in _TLS_OPTIONS:
@@ -169,8 +172,7 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 
 def users_of(settings: Settings) -> tuple[User, ...]:
-    """Return all users with their permissions on the exchanges and queues of applications, also those without a
-    password."""
+    """Return all users, even those without a password, with their permissions on application exchanges and queues."""
     return tuple(
         User(
             user.login_name,
@@ -190,7 +192,10 @@ def users_of(settings: Settings) -> tuple[User, ...]:
 
 
 def _writes(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[QueueSettings]) -> Iterator[str]:
-    """Submitters of tasks check that the queue exists, for which the broker requires the permission to write to it."""
+    """Yield the exchanges and queues that a user may write to.
+
+    Submitters check that a task queue exists, and the broker requires write permission on the queue for that check.
+    """
     for exchange in exchanges:
         if user in exchange.publishers:
             yield exchange.name
@@ -203,8 +208,7 @@ def _writes(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[Q
 
 
 def conflicts(settings: Settings) -> Iterator[Conflict]:
-    """Yield values that contradict each other, or that no type can exclude: the keys, the one to name first, and the
-    text."""
+    """Yield a `Conflict` for each contradiction, and for each invalid value that type validation cannot detect."""
     yield from _url_conflicts(settings)
     for smaller, larger in zip(settings.tiers, settings.tiers[1:], strict=False):
         for key in ("cpu", "memory_mb"):
@@ -219,12 +223,12 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
     limit_s, longest = settings.tasks.time_limit_s, settings.bus.max_time_limit_s
     if limit_s > longest:
         timeout_s = settings.bus.consumer_timeout_s
-        text = f"{limit_s} is more than {longest:g}, which [bus] consumer_timeout_s = {timeout_s} leaves a task"
+        text = f"{limit_s} is more than {longest:g}, the maximum allowed by [bus] consumer_timeout_s = {timeout_s}"
         yield ("tasks.time_limit_s", "bus.consumer_timeout_s"), text
     retention_s = settings.dlq.retention_s
     for reason, policy in settings.dlq.policies.items():
         if policy.retention_s > retention_s:
-            text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}; the stream drops them earlier"
+            text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}, the stream's own retention"
             yield (f"dlq.{reason}.retention_s", "dlq.retention_s"), text
     if settings.cluster.network:
         try:
@@ -241,7 +245,7 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
             yield (dotted("schedules", schedule.name),), str(error)
     timeout_s, drain_s = settings.shutdown.timeout_s, settings.executor.drain_s
     if timeout_s <= drain_s:
-        text = f"{timeout_s} is not more than [executor] drain_s = {drain_s}; a drain could not end in time"
+        text = f"{timeout_s} is not more than [executor] drain_s = {drain_s}; a drain could not finish in time"
         yield ("shutdown.timeout_s", "executor.drain_s"), text
 
 
@@ -259,13 +263,13 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
     if settings.bus.is_embedded != settings.store.url.startswith("memory:"):
         text = (
             "[bus] url and [store] url must both be memory:// or neither; "
-            f"name the other one too, e.g. by FOGACTORS_{'BUS' if settings.bus.is_embedded else 'STORE'}__URL"
+            f"set the other URL too, e.g. with FOGACTORS_{'BUS' if settings.bus.is_embedded else 'STORE'}__URL"
         )
         yield ("store.url", "bus.url"), text
 
 
 def _url_problem(url: str) -> str | None:
-    """Return what is wrong with a URL's host and port, without any part of the URL: it may be the password."""
+    """Describe a problem with a URL's host or port. The URL is never quoted, because any part may be the password."""
     try:
         if url.startswith("amqp"):
             parse_hosts(url)
@@ -283,9 +287,9 @@ def _tls_conflicts(tls: TlsSettings) -> Iterator[Conflict]:
         return
     if bool(tls.cert_file) != bool(tls.key_file):
         missing = "key_file" if tls.cert_file else "cert_file"
-        yield (f"tls.{missing}",), "missing; a certificate and its key are given together"
+        yield (f"tls.{missing}",), "missing; cert_file and key_file must be set together"
     for key, name in (("ca_file", tls.ca_file), ("cert_file", tls.cert_file), ("key_file", tls.key_file)):
-        if name and not Path(name).is_file():  # a client would only say that it cannot connect
+        if name and not Path(name).is_file():  # A client would only report that it cannot connect.
             yield (f"tls.{key}",), f"there is no file {name}"
 
 
@@ -295,20 +299,20 @@ def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
         unknown = next((role for role in user.roles if role not in ACCESS_ROLES), None)
         existing = ", ".join(ACCESS_ROLES)
         if unknown is not None:
-            yield (f"users.{user.name}.roles",), f"there is no role {unknown!r}; there are {existing}"
+            yield (f"users.{user.name}.roles",), f"there is no role {unknown!r}; valid roles: {existing}"
         elif not user.roles:
             yield (f"users.{user.name}.roles",), f"expected at least one of {existing}"
         if not (user.password or user.password_sha256):
-            continue  # the user does not exist, such as default users for tiers that the file does not have
+            continue  # The user is not created. This includes default users for tiers that are not configured.
         tier = next((tier for tier in user.tiers if tier not in tiers), None)
         if tier is not None:
             yield (f"users.{user.name}.tiers",), f"there is no tier {tier!r}; [tiers] has {', '.join(tiers)}"
         other = logins.setdefault(user.login_name, user.name)
         if other != user.name:
-            yield (f"users.{user.name}.login",), f"{user.login_name!r} is that of [users.{other}] as well"
+            yield (f"users.{user.name}.login",), f"{user.login_name!r} is also the login of [users.{other}]"
     if name := settings.node.user:
         passwords = {user.name: user.password for user in settings.users}
         if name not in passwords:
-            yield ("node.user",), f"there is no [users.{name}]; there are {', '.join(passwords)}"
+            yield ("node.user",), f"there is no [users.{name}]; known users: {', '.join(passwords)}"
         elif not passwords[name]:
-            yield (f"users.{name}.password", "node.user"), "missing, and [node] user names it"
+            yield (f"users.{name}.password", "node.user"), "missing; required because [node] user selects this user"

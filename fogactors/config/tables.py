@@ -1,7 +1,7 @@
 """The tables of `actors.toml`.
 
-A class is a table, a field is a key, and its type specifies the valid range. Tables that a lower layer receives whole
-are defined in that layer. The sample `actors.toml` in the repository documents each key.
+Each class is a table, each field is a key, and the field's type specifies the valid range. Tables that are passed
+directly to a lower layer are defined in that layer. The sample `actors.toml` in the repository documents each key.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class NodeSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BusSettings:
-    url: str = field(default=MEMORY, repr=False)  # it may have a password
+    url: str = field(default=MEMORY, repr=False)  # It may contain a password.
     management_url: str = field(default="", repr=False)
     boot_wait_s: Delay = CONNECT_TIMEOUT_S
     setup_wait_s: Delay = 0.0
@@ -94,7 +94,7 @@ class BusSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreSettings:
-    url: str = field(default=MEMORY, repr=False)  # it may have a password
+    url: str = field(default=MEMORY, repr=False)  # It may contain a password.
     result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
     result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
@@ -148,7 +148,7 @@ class ConsoleSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsoleUserSettings:
-    """A person who signs in to the console. Without a password they cannot."""
+    """A console user. A user without a password cannot sign in."""
 
     name: str
     role: Literal["viewer", "operator"] = "viewer"
@@ -172,7 +172,7 @@ class ExchangeSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PolicySettings:
-    """Limits of all queues whose names begin with `name`. With 0, an empty text or -1 the broker's own limit counts."""
+    """Limits for all queues whose names start with `name`. A default value (0, "" or -1) uses the broker's limit."""
 
     name: Entity
     max_length: Annotated[int, Meta(ge=0)] = 0
@@ -187,11 +187,11 @@ class PolicySettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QueueSettings(PolicySettings):
-    """A queue. The policy with the longest prefix of its name has the limits that the queue does not set.
+    """A queue. Limits that it does not set come from the policy with the longest matching name prefix.
 
-    `bindings` are `<exchange> <key>`, or the name of a fanout exchange. `priority` makes it a queue for a `TaskQueue`
-    with `declared=True`: one queue for each priority, or one with levels. `retry_to` makes it a delay queue for another
-    one.
+    Each entry in `bindings` is `<exchange> <key>` or the name of a fanout exchange. Setting `priority` declares the
+    queue for a `TaskQueue` with `declared=True`, either as one queue per priority or as one queue with priority levels.
+    Setting `retry_to` turns it into a delay queue for the named queue.
     """
 
     type: QueueType = "quorum"
@@ -218,8 +218,8 @@ class ScheduleSettings:
     missed_max: Count = Timing().missed_max
 
     def timing(self) -> Timing:
-        """Return its due times and policies. Raises `ConfigError`."""
-        from fogactors.tasks.schedules.timing import create_timing  # here, because most commands need no cron
+        """Return the schedule's timing and policies. Raises `ConfigError`."""
+        from fogactors.tasks.schedules.timing import create_timing  # Most commands do not need the cron parser.
 
         if bool(self.cron) == bool(self.every_s):
             raise ConfigError("give either cron or every_s")
@@ -231,8 +231,8 @@ class ScheduleSettings:
 class UserSettings:
     """A user of the broker and of Redis. `fogactors.wire.access` derives its permissions from its roles.
 
-    Without `login` it has the name of its table. Without a password it does not exist; `password_sha256` is enough to
-    make Redis' ACL file.
+    `login` defaults to the name of the table. A user without a password is not created, although `password_sha256` is
+    sufficient to generate the Redis ACL file.
     """
 
     name: str

@@ -1,7 +1,7 @@
-"""`[exchanges]`, `[queues]` and `[policies]`: what applications declare at the broker beside the system's own.
+"""The application topology, as configured in `[exchanges]`, `[queues]` and `[policies]`.
 
-It is part of the topology that all commands and roles use. Limits are policies, because a policy can be changed later;
-a queue's only argument is its type.
+It is added to the system topology that all commands and roles use. Limits are applied as policies, because a policy can
+be changed later. A queue's only argument is its type.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from fogactors.wire.topology import (
 from fogactors.wire.work import declared_work, work_queue
 
 Conflict = tuple[tuple[str, ...], str]
-"""The dotted keys that are involved, the one to name first, and what is wrong."""
+"""The dotted keys involved in a conflict, starting with the one to report, and a description of the problem."""
 
 
 RESERVED_PREFIXES: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
 """Prefixes of queues that the system, its clients or the broker create."""
 MAX_NESTED: Final = 3
-"""Policies whose prefixes contain each other. Each has a precedence of its own."""
+"""The maximum number of policies with nested prefixes. Each nesting level needs a separate policy priority."""
 
 
 _DEFAULTS: Final[dict[str, Any]] = {
@@ -52,7 +52,7 @@ _DEFAULTS: Final[dict[str, Any]] = {
 
 
 def topology_of(settings: Tables, *, tasks_max_length: int = WORK_MAX_LENGTH) -> Topology:
-    """Return the system's topology and what applications declare."""
+    """Return the combined system and application topology."""
     timeout_s = settings.bus.consumer_timeout_s
     queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
     declared = Topology(
@@ -96,7 +96,7 @@ def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_T
 
 def _policy(row: PolicySettings) -> Policy:
     exchange = row.dead_letter_exchange or None
-    # at-least-once requires that publishers are refused, even without a limit that could be reached.
+    # At-least-once dead-lettering requires `reject-publish`, even if the queue has no length limit.
     overflow = row.overflow or ("drop-head" if row.max_length else "reject-publish" if exchange else None)
     reliable = "at-least-once" if exchange and overflow == "reject-publish" else None
     return Policy(
@@ -116,7 +116,7 @@ def _ms(seconds: float) -> int | None:
 
 
 def task_queues(queue: QueueSettings) -> tuple[str, ...]:
-    """Return the names of the queues at the broker: several for a queue with priorities."""
+    """Return the names of the underlying broker queues. A queue with priorities may have several."""
     priorities = PRIORITIES if queue.priority == "bands" else ("normal",)
     return tuple(work_queue(queue.name, priority, declared=True) for priority in priorities)
 
@@ -140,43 +140,43 @@ def _binding(text: str, queue: str) -> Binding:
 
 
 def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
-    """Yield what the broker would refuse, or would do otherwise than the settings say."""
+    """Yield the settings that the broker would reject, or would not apply as written."""
     problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
     yield from problems or _cycles(settings)  # cycles can only be found in a valid topology
 
 
 def _reserved_names(settings: Tables) -> Iterator[Conflict]:
-    """Find names of the system or the broker, and those that share their variables with another."""
+    """Find names that are reserved by the system or the broker, or that map to the same environment variables."""
     system = _system(settings)
     kinds = {each.name: each.type for each in system.exchanges}
     for each in settings.exchanges:
         if kinds.get(each.name, each.type) != each.type:
-            text = f"{each.type} is not what the system's own exchange {each.name} is, {kinds[each.name]}"
-            yield (dotted("exchanges", each.name, "type"),), f"{text}; take another name"
+            text = f"{each.name} is a system exchange of type {kinds[each.name]}, not {each.type}"
+            yield (dotted("exchanges", each.name, "type"),), f"{text}; choose another name"
         elif each.name.startswith("amq."):
-            yield (dotted("exchanges", each.name),), "names that begin with amq. are the broker's own"
+            yield (dotted("exchanges", each.name),), "names that begin with amq. are reserved by the broker"
     queues = {each.name for each in system.queues}
     for each in settings.queues:
         prefix = next((prefix for prefix in RESERVED_PREFIXES if each.name.startswith(prefix)), None)
         if prefix:
-            reason = f"names that begin with {prefix} are the system's own"
-            yield (dotted("queues", each.name),), f"{reason}; take another name"
+            reason = f"names that begin with {prefix} are reserved by the system"
+            yield (dotted("queues", each.name),), f"{reason}; choose another name"
         elif each.name in queues:
-            yield (dotted("queues", each.name),), "that is one of the system's own queues; take another name"
+            yield (dotted("queues", each.name),), "this is the name of a system queue; choose another name"
     prefixes = {each.prefix for each in system.families}
     for each in settings.policies:
         around = [other for other in settings.policies if other is not each and each.name.startswith(other.name)]
         if each.name in prefixes:
-            text = "the system has a policy for all of these; name fewer queues"
+            text = "the system already has a policy for this prefix; use a longer prefix"
             yield (dotted("policies", each.name),), text
         elif len(around) >= MAX_NESTED:
-            text = f"{len(around)} other policies have prefixes of its name, more than {MAX_NESTED - 1}"
+            text = f"its name starts with the names of {len(around)} other policies; the limit is {MAX_NESTED - 1}"
             yield (dotted("policies", each.name),), text
     for table in ("exchanges", "queues", "policies"):
         keys = [dotted(table, row.name) for row in getattr(settings, table)]
         variables = Counter(map(env_name, keys))
         if key := next((key for key in keys if variables[env_name(key)] > 1), None):
-            yield (key,), f"another name has the same variables, {env_name(key)}__...; rename one"
+            yield (key,), f"another name maps to the same environment variables, {env_name(key)}__...; rename one"
 
 
 def _unknown_users(settings: Tables) -> Iterator[Conflict]:
@@ -185,7 +185,7 @@ def _unknown_users(settings: Tables) -> Iterator[Conflict]:
         for row in getattr(settings, table):
             for user in getattr(row, key):
                 if user not in known:
-                    text = f"there is no [users.{user}]; there are {', '.join(known)}"
+                    text = f"there is no [users.{user}]; known users: {', '.join(known)}"
                     yield (dotted(table, row.name, key),), text
 
 
@@ -212,41 +212,41 @@ def _policy_problems(row: PolicySettings, kinds: Mapping[str, str]) -> Iterator[
     if exchange and exchange not in kinds:
         yield "dead_letter_exchange", _unknown_exchange(exchange, kinds)
     if row.dead_letter_key and not exchange:
-        yield "dead_letter_key", "there is no dead_letter_exchange beside it"
+        yield "dead_letter_key", "requires dead_letter_exchange"
     if row.dead_letter_strategy and not exchange:
-        yield "dead_letter_strategy", "there is no dead_letter_exchange beside it"
+        yield "dead_letter_strategy", "requires dead_letter_exchange"
     elif row.dead_letter_strategy == "at-least-once" and _policy(row).overflow != "reject-publish":
-        text = 'at-least-once needs overflow = "reject-publish": else the broker falls back to at-most-once silently'
+        text = 'at-least-once needs overflow = "reject-publish"; otherwise the broker silently uses at-most-once'
         yield "dead_letter_strategy", text
     if row.overflow and not row.max_length and not exchange:
-        yield "overflow", "there is no max_length beside it"
+        yield "overflow", "requires max_length"
     if row.delivery_limit >= 0 and not exchange:
-        yield "delivery_limit", "without a dead_letter_exchange, messages over it are discarded silently"
+        yield "delivery_limit", "without a dead_letter_exchange, messages that exceed the limit are discarded silently"
 
 
 def _queue_problems(
     queue: QueueSettings, effective: QueueSettings, queues: Sequence[QueueSettings]
 ) -> Iterator[tuple[str, str]]:
-    """Check a queue. `effective` has the limits of its policy, too."""
+    """Check a queue. `effective` is the same queue with its policy's limits applied."""
     if queue.type == "stream":
         for key in (*_DEFAULTS, "retry_to", "priority"):
             if getattr(queue, key) != _DEFAULTS.get(key, ""):
-                yield key, "a stream has only max_age_s; leave this out, or make it a quorum queue"
+                yield key, "a stream supports only max_age_s; remove this key or use a quorum queue"
         return
     if queue.priority:
         yield from _priority_problems(queue, queues)
         return
     if queue.max_age_s:
-        yield "max_age_s", "only a stream has it; a quorum queue has message_ttl_s"
+        yield "max_age_s", "only streams support this key; use message_ttl_s for a quorum queue"
     if not queue.retry_to:
         return
     if queue.retry_to not in {each.name for each in queues if each.type == "quorum" and not each.retry_to}:
-        yield "retry_to", f'there is no quorum queue [queues."{queue.retry_to}"] that could take it'
+        yield "retry_to", f'there is no quorum queue [queues."{queue.retry_to}"] that can receive the retries'
     if not effective.message_ttl_s:
-        yield "message_ttl_s", "missing: with retry_to it says how long a message waits here"
+        yield "message_ttl_s", "missing; a queue with retry_to uses it as the retry delay"
     for key in ("overflow", "expires_s", "dead_letter_exchange", "delivery_limit"):
         if getattr(queue, key) != _DEFAULTS[key]:
-            yield key, "a queue with retry_to sends each message there after its time; leave this out"
+            yield key, "a queue with retry_to forwards every message after the delay; remove this key"
 
 
 def _priority_problems(queue: QueueSettings, queues: Sequence[QueueSettings]) -> Iterator[tuple[str, str]]:
@@ -257,7 +257,7 @@ def _priority_problems(queue: QueueSettings, queues: Sequence[QueueSettings]) ->
         yield "bindings", f'a queue with priority has one binding, "<direct exchange> {queue.name}"'
     names = {each.name for each in _queue_topology(replace(queue, bindings=())).queues} - {queue.name}
     if other := next((each.name for each in queues if each.name in names), None):
-        yield "priority", f"it makes a queue {other}, which is declared as well; rename that"
+        yield "priority", f"this creates the queue {other}, which is also declared separately; rename that queue"
 
 
 def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:
@@ -274,9 +274,9 @@ def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterato
         elif kind != "fanout" and (not binding.key or " " in binding.key):
             yield "bindings", f'"{text}": expected "<exchange> <key>", because {binding.exchange} is a {kind} exchange'
         elif kind == "direct" and {"*", "#"} & set(words):
-            yield "bindings", f'"{text}": {binding.exchange} is a direct exchange, which takes * and # literally'
+            yield "bindings", f'"{text}": {binding.exchange} is a direct exchange, which treats * and # literally'
         elif kind == "topic" and any(len(word) > 1 and {"*", "#"} & set(word) for word in words):
-            yield "bindings", f'"{text}": * and # stand for whole words, between dots'
+            yield "bindings", f'"{text}": * and # must be whole words, separated by dots'
 
 
 def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
@@ -291,9 +291,9 @@ def _cycles(settings: Tables) -> Iterator[Conflict]:
         queue = queues.get(way[0])
         key = "priority" if queue is not None and queue.priority else "dead_letter_exchange"
         if queue is None or not getattr(_with_policy(queue, settings.policies), key):
-            continue  # reported for the queue that a consumer reads
+            continue  # The cycle is reported for the queue that a consumer reads.
         text = (
-            f"its dead letters come back to it ({' -> '.join(way)}), and the broker silently drops messages in such a "
+            f"its dead letters return to it ({' -> '.join(way)}); the broker silently drops messages in such a "
             "cycle, unless a consumer has rejected them"
         )
         yield (dotted("queues", queue.name, key),), text

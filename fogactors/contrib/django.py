@@ -1,4 +1,6 @@
-"""A backend for the tasks framework of Django 6.0 and later: tasks are written and enqueued as Django documents it.
+"""A backend for the tasks framework in Django 6.0 and later.
+
+Define and enqueue tasks as described in Django's documentation, and select the backend in your settings::
 
     TASKS = {
         "default": {
@@ -7,11 +9,12 @@
         }
     }
 
-`fogactors worker fogactors.contrib.django:default` runs the tasks of `TASKS["default"]`, with the variable
-`DJANGO_SETTINGS_MODULE` set. Without a broker's URL the process that enqueues a task runs it too.
+To run the tasks of `TASKS["default"]`, set `DJANGO_SETTINGS_MODULE` and run
+`fogactors worker fogactors.contrib.django:default`. If no broker is configured, each task runs in the process that
+enqueued it.
 """
 # pyright: basic, reportMissingImports=false
-# Django 6 needs a newer Python than fogactors does, and has no types.
+# Django 6 requires a newer Python version than fogactors does, and it has no type annotations.
 
 from __future__ import annotations
 
@@ -52,20 +55,20 @@ from fogactors.store import Store
 from fogactors.tasks.task import TaskDef
 
 QUEUED_TTL_S: Final = 7 * 24 * 3600.0
-"""How long the state of a task is kept that waits, from the time on at which it may run."""
+"""How long to keep the state of a queued task, in seconds, measured from the earliest time that it can run."""
 
 _log: Final = logging.getLogger("fogactors.django")
 
 
 class Options(Struct, frozen=True, forbid_unknown_fields=True):
-    """What `OPTIONS` in `TASKS` may hold.
+    """The `OPTIONS` of a backend in Django's `TASKS` setting.
 
     Attributes:
-        service: the name of the site's `Service`; its workers run the tasks. Sites on one broker need different names.
-        url: of the broker, as for `Service`.
-        store: of Redis, as for `Service`.
-        retry: how many runs may follow the first, when a task fails.
-        time_limit: seconds of one run.
+        service: The name of the `Service` whose workers run the tasks. Sites that share a broker need different names.
+        url: The broker URL. See `Service` for the default.
+        store: The store URL. See `Service` for the default.
+        retry: The maximum number of retries for a failed task. Defaults to 0.
+        time_limit: The time limit for each attempt, in seconds. Defaults to the worker's time limit.
     """
 
     service: str
@@ -76,7 +79,10 @@ class Options(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class State(Struct, kw_only=True, omit_defaults=True):
-    """A call of a task and how far it is: what a `TaskResult` of Django's holds. It travels as the task's argument."""
+    """The arguments and progress of a Django task, from which a `TaskResult` is built.
+
+    The state is sent as the only argument of the underlying fogactors task.
+    """
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -97,11 +103,11 @@ class State(Struct, kw_only=True, omit_defaults=True):
         return max(finished, self.last_attempted_at or finished, key=_aware)
 
     def result(self, task: Task, id: str, outcome: messages.TaskResult | None = None) -> TaskResult:  # noqa: A002
-        """Return it as Django's. `outcome`: the record of the task's end."""
+        """Convert the state to a Django `TaskResult`. `outcome` is the recorded result, if the task has finished."""
         status, errors = TaskResultStatus(self.status), self.errors
         if outcome is not None:
             status = TaskResultStatus.SUCCESSFUL if outcome.state == "succeeded" else TaskResultStatus.FAILED
-            if status == TaskResultStatus.FAILED != self.status:  # the function could not say so itself
+            if status == TaskResultStatus.FAILED != self.status:  # The task could not record its own failure.
                 kinds = {"cancelled": TaskCancelled, "expired": TaskExpired, "worker_lost": WorkerLost}
                 kind = kinds.get(outcome.state, TaskFailed)
                 errors = [*errors, _failure(kind, brief(outcome.error) or outcome.state)]
@@ -126,7 +132,7 @@ class State(Struct, kw_only=True, omit_defaults=True):
             worker_ids=self.worker_ids,
         )
         if outcome is not None and outcome.value is not None:
-            object.__setattr__(result, "_return_value", from_json(outcome.value))  # as Django's own backends do
+            object.__setattr__(result, "_return_value", from_json(outcome.value))  # Django's backends do the same.
         return result
 
 
@@ -136,12 +142,12 @@ def _failure(kind: type[BaseException], traceback: str) -> dict[str, str]:
 
 
 def _aware(time: datetime) -> datetime:
-    """Return a time with its zone, which it lacks where `USE_TZ` is off."""
+    """Return a timezone-aware datetime. Django's datetimes are naive if `USE_TZ` is false."""
     return timezone.make_aware(time) if timezone.is_naive(time) else time
 
 
 class States:
-    """The states of tasks in the store, each beside the record of the task's end."""
+    """The storage for the states of Django tasks. Each state is kept in the store alongside the task's result."""
 
     def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
@@ -150,7 +156,7 @@ class States:
         self.worker = settings.node.name
 
     async def keep(self, task: Task, id: str, state: State) -> None:  # noqa: A002
-        """Keep a state in place of earlier ones. Only logs that the store is unavailable: the task matters more."""
+        """Save a task's state, replacing any earlier state. Store errors are logged so that the task can continue."""
         keep_s = {"READY": QUEUED_TTL_S, "RUNNING": self._running_ttl_s}.get(state.status, self._finished_ttl_s)
         if state.run_after is not None and state.status == "READY":
             keep_s += max(0.0, (_aware(state.run_after) - datetime.now(UTC)).total_seconds())
@@ -158,7 +164,7 @@ class States:
             task_id=f"{id}.django",
             name=task.module_path,
             state="succeeded",
-            generation=2 * len(state.worker_ids) - (state.status == "RUNNING"),  # what comes late replaces no later one
+            generation=2 * len(state.worker_ids) - (state.status == "RUNNING"),  # Stale writes are ignored.
             value=Raw(to_json(state)),
             finished=self._store.clock.now(),
         )
@@ -167,10 +173,10 @@ class States:
             with CancelScope(shield=True):
                 await self._store.record(record, ttl_s=keep_s)
         except StoreError as error:
-            _log.warning("task %s goes on, but get_result() may not know how far it is: %s", id, error)
+            _log.warning("cannot save the state of task %s, so get_result() may be out of date: %s", id, error)
 
     async def find(self, id: str) -> tuple[str, State, messages.TaskResult | None] | None:  # noqa: A002
-        """Return the path of a task, its state, and the record of its end. Raises `StoreError`."""
+        """Return a task's import path, state and result, or `None` if the task is unknown. Raises `StoreError`."""
         record = await self._store.result(f"{id}.django")
         if record is None or record.value is None:
             return None
@@ -178,7 +184,7 @@ class States:
 
 
 class Site(Facade[States]):
-    """The service of a site, and the way to it for every thread: Django makes a backend for each of them."""
+    """A site's service and connection. All threads share them, although Django creates a backend for each thread."""
 
     def __init__(self, name: str, url: str | None, store: str | None) -> None:
         super().__init__()
@@ -199,7 +205,7 @@ class Site(Facade[States]):
             yield states
 
     def define(self, task: Task) -> TaskDef[..., Any]:
-        """Return a task of Django's as one of the service."""
+        """Register a Django task with the service if necessary, and return its task definition."""
         if task.module_path not in self._tasks:
 
             def run(state: State, ctx: Context = Context(), states: States = use(self._states)) -> Any:
@@ -233,8 +239,10 @@ def _as_json(name: str, value: Any) -> Any:
 
 
 def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
-    """Run a task in this thread, as Django's own backends do: signals, connections to databases, an event loop for an
-    `async` function."""
+    """Run a task in this thread in the same way as Django's built-in backends.
+
+    This sends Django's signals, closes stale database connections, and provides an event loop for an `async` function.
+    """
 
     close_old_connections()
     with suppress(StoreError):
@@ -270,10 +278,17 @@ _site: Final = cache(Site)
 
 
 class FogactorsBackend(BaseTaskBackend):
-    """Django's tasks on RabbitMQ and Redis, or inside of this process. `Options` says what `OPTIONS` may hold.
+    """A Django task backend that runs tasks on fogactors workers, or in this process if there is no broker.
 
-    A task above priority 0 is of high priority, one below of low. Its `queue_name` is the resource tier that runs it;
-    `default` is the smallest.
+    A positive task priority maps to `high`, a negative priority to `low`, and 0 to `normal`. A task's `queue_name`
+    selects the resource tier that runs it, and `default` selects the smallest tier.
+
+    Args:
+        alias: The backend's key in the `TASKS` setting.
+        params: The backend's entry in the `TASKS` setting. See `Options` for the supported `OPTIONS`.
+
+    Raises:
+        InvalidTaskBackend: `OPTIONS` is invalid.
     """
 
     supports_defer = True
@@ -290,18 +305,37 @@ class FogactorsBackend(BaseTaskBackend):
         self.site = _site(self._options.service, self._options.url, self._options.store)
 
     def validate_task(self, task: Task) -> None:
-        """Refuse what cannot be a task, and make it known to the workers: Django calls this at its definition."""
+        """Validate a task and register it with the service. Django calls this method when the task is defined.
+
+        Args:
+            task: The Django task.
+
+        Raises:
+            InvalidTask: The task fails Django's validation.
+        """
         super().validate_task(task)
         self.site.define(task)
 
     @async_unsafe("enqueue() would block this event loop; use `await task.aenqueue(...)`")
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
-        """Publish a call of a task; returns when the broker has it, whether or not a transaction is open.
+        """Enqueue a task, and block until the broker confirms it.
+
+        The task is published immediately, even if a database transaction is open.
+
+        Args:
+            task: The Django task.
+            args: Positional arguments for the task.
+            kwargs: Keyword arguments for the task.
+
+        Returns:
+            The task's result object, with the status `READY`.
 
         Raises:
-            TypeError: an argument is not JSON serializable, or would change when decoded.
-            TaskArgumentError: the arguments do not match the function's parameters.
-            BusUnavailable, QueueFull, MessageTooLarge: the broker does not take it.
+            TypeError: An argument is not JSON serializable, or would change when decoded.
+            TaskArgumentError: The arguments do not match the function's parameters.
+            BusUnavailable: The broker is unavailable. It may still have received the task.
+            QueueFull: The task's queue is full.
+            MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
         self.validate_task(task)
         state = State(
@@ -333,18 +367,24 @@ class FogactorsBackend(BaseTaskBackend):
 
     @async_unsafe("get_result() would block this event loop; use `await task.aget_result(...)`")
     def get_result(self, result_id: str) -> TaskResult:
-        """Return how far a task is, whoever enqueued it.
+        """Retrieve the current state of a task, which any process may have enqueued.
+
+        Args:
+            result_id: The `id` of the result that `enqueue` returned.
+
+        Returns:
+            The task's result object, with its current status.
 
         Raises:
-            TaskResultDoesNotExist: there is no such task, or it ended longer than `[store] result_ttl_s` ago.
-            StoreUnavailable: Redis cannot be reached.
+            TaskResultDoesNotExist: The task does not exist, or it finished more than `[store] result_ttl_s` ago.
+            StoreUnavailable: The store is unavailable.
         """
         found = self.site.ask(lambda states: states.find(result_id))
         if found is None:
             raise TaskResultDoesNotExist(result_id)
         path, state, outcome = found
         if outcome is None and state.status in ("SUCCESSFUL", "FAILED"):
-            state.status = "RUNNING"  # its end is being recorded
+            state.status = "RUNNING"  # The worker has not recorded the result yet.
         return state.result(import_string(path), result_id, outcome)
 
 
@@ -353,11 +393,11 @@ def __getattr__(name: str) -> Service:
     if name.startswith("_") or name not in task_backends.settings:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if not apps.ready:
-        django.setup()  # pyright: ignore[reportCallIssue] - it takes this module for Django
+        django.setup()  # pyright: ignore[reportCallIssue] - pyright mistakes this module for Django.
     autodiscover_modules("tasks")
     backend = task_backends[name]
     if not isinstance(backend, FogactorsBackend):
-        raise InvalidTaskBackend(f"TASKS[{name!r}] has another BACKEND than fogactors.contrib.django.FogactorsBackend")
+        raise InvalidTaskBackend(f"the BACKEND of TASKS[{name!r}] must be fogactors.contrib.django.FogactorsBackend")
     if not backend.site.service.registry.names():
-        raise InvalidTaskBackend(f"no app in INSTALLED_APPS has a module `tasks` with a @task for TASKS[{name!r}]")
+        raise InvalidTaskBackend(f"no tasks found for TASKS[{name!r}]; define a @task in an installed app's tasks.py")
     return backend.site.service

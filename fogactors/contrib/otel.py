@@ -1,4 +1,4 @@
-"""Spans of OpenTelemetry for tasks, events and calls: install the extra `[otel]`, then call `instrument()`.
+"""OpenTelemetry tracing for tasks, events and remote calls. Install the `[otel]` extra, then call `instrument()`.
 
 Names and attributes follow the semantic conventions for messaging and RPC
 (https://opentelemetry.io/docs/specs/semconv/). Only the API is used: the application chooses the SDK and the exporter.
@@ -19,32 +19,33 @@ try:
     from opentelemetry import context, trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError as error:
-    raise ImportError("cannot record spans: OpenTelemetry is missing; install the extra [otel]") from error
+    raise ImportError("cannot record spans: OpenTelemetry is not installed; install the [otel] extra") from error
 
 __all__ = ["instrument", "uninstrument"]
 
 _Operation = Literal["send", "process"]
 
 _W3C: Final = TraceContextTextMapPropagator()
-"""Not the application's propagator: the format in messages is the same for all of their readers."""
+"""The W3C propagator. The application's propagator is not used, because all consumers must agree on the format."""
 
 _INTERNAL: Final = "fogactors."
 """The prefix of internal calls, such as the periodic requests for the queues of `fogactors up`."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
-    """Record spans for all tasks, events and calls of this process.
+    """Record spans for all tasks, events and remote calls in this process.
 
-    Call it when the module of your service is imported: then workers and their worker processes call it, too.
+    Call this function at import time in the module that defines your service, so that it also runs in workers and their
+    child processes.
 
     Args:
-        tracer_provider: by default the global one, which may be set later.
+        tracer_provider: The tracer provider to use. Defaults to the global provider, which you can set later.
     """
     install(_SpanTracer(trace.get_tracer("fogactors", tracer_provider=tracer_provider)))
 
 
 def uninstrument() -> None:
-    """Stop recording spans. The `traceparent` of a message is still passed on."""
+    """Stop recording spans. Messages still propagate their `traceparent`."""
     install(Tracer())
 
 
@@ -86,7 +87,7 @@ class _SpanTracer(Tracer):
         span = self._tracer.start_span(name, parent, kind, attributes)
         token = context.attach(trace.set_span_in_context(span, parent))
         try:
-            # A message that came without a trace gets this one, so that its log lines and its result name it.
+            # A message that arrived without a trace joins this one, so that its log lines and result refer to it.
             if operation == "send" or parse(message.traceparent) is None:
                 message.traceparent = self.current()
             yield partial(_record_error, span)
@@ -103,14 +104,14 @@ def _is_internal(message: Traceable) -> bool:
 
 
 def _context_of(parent: str | None) -> context.Context:
-    """Return a context that holds only this remote span; an empty one if the `traceparent` is invalid."""
+    """Return a context that contains only the given remote span, or an empty context if `parent` is invalid."""
     return _W3C.extract({"traceparent": parse(parent) or ""}, context.Context())
 
 
 def _describe(
     operation: _Operation, message: Traceable, destination: str
 ) -> tuple[str, trace.SpanKind, dict[str, str | int]]:
-    """Return the name, kind and attributes of a span. Arguments and data are left out: they may be secret."""
+    """Return a span's name, kind and attributes. Arguments and data are omitted, because they may contain secrets."""
     if isinstance(message, RpcRequest):
         kind = trace.SpanKind.CLIENT if operation == "send" else trace.SpanKind.SERVER
         return message.service, kind, {"rpc.system.name": "fogactors", "rpc.method": message.service}
@@ -132,7 +133,7 @@ def _describe(
 
 
 def _record_error(span: trace.Span, error: ErrorInfo) -> None:
-    # Not `record_exception`: the failure of a worker process arrives as data.
+    # `record_exception` needs an exception object, but an error from a child process arrives as data.
     stack = {"exception.stacktrace": error.traceback} if error.traceback else {}
     span.add_event("exception", {"exception.type": error.type, "exception.message": error.message, **stack})
     span.set_attribute("error.type", error.type)

@@ -1,4 +1,4 @@
-"""The base class of actors, and the context that each incarnation gets."""
+"""The actor base class and the context given to each incarnation."""
 
 from __future__ import annotations
 
@@ -23,25 +23,35 @@ if TYPE_CHECKING:
 M = TypeVar("M")
 
 STOP: Final = object()
-"""The supervision message that asks an actor to end."""
+"""The supervision message that asks an actor to stop."""
 
 MIN_PERIOD_S: Final = 0.001
-"""The shortest period of `send_every`. A tick costs some microseconds; shorter periods would leave time for nothing
-else."""
+"""The minimum period for `send_every`. A tick takes a few microseconds, so shorter periods would starve other tasks."""
 
 
 class Stop(Exception):
-    """Raised by `handle` when the actor has finished its work. It exits as `returned`."""
+    """An exception that `handle` raises to stop the actor normally. The exit kind is `returned`."""
 
 
 class StopRequested(Exception):
-    """Raised inside an actor's `run` after a stop request. Do not catch it; the actor exits as `stopped`."""
+    """An exception raised in an actor's `run` after a stop request.
+
+    Do not catch it. The actor exits with the kind `stopped`.
+    """
 
 
 class ActorContext(Generic[M]):
-    """An incarnation's access to its own ref, its siblings, the clock, timers and events.
+    """An actor's interface to its own ref, its siblings, the clock, timers and events.
 
-    `is_restart` is true when a supervisor restarted the actor, or a supervisor above it: nobody waits for this start.
+    The context is available as `self.ctx`. Each incarnation, meaning each start or restart of an actor, gets a new one.
+
+    Attributes:
+        ref: The actor's own ref.
+        mailbox: The mailbox of this incarnation.
+        incarnation: The incarnation number, starting at 1.
+        system: The actor system.
+        is_restart: Whether a supervisor restarted this actor or one of its ancestors. If true, no caller is waiting for
+            the actor to start.
     """
 
     __slots__ = ("_stop", "_timers", "incarnation", "is_restart", "mailbox", "ref", "system")
@@ -59,6 +69,7 @@ class ActorContext(Generic[M]):
 
     @property
     def path(self) -> str:
+        """The actor's path in the supervision tree, such as `root/executor`."""
         return self.ref.path
 
     def now(self) -> float:
@@ -66,24 +77,53 @@ class ActorContext(Generic[M]):
         return self.system.clock()
 
     def emit(self, event: object) -> None:
-        """Hand an event to the subscribers of the actor system."""
+        """Send an event to the subscribers of the actor system.
+
+        Args:
+            event: The event, which can be any object.
+        """
         self.system.events.emit(event)
 
     def sibling(self, id: str) -> Ref[Any]:  # noqa: A002
-        """Return the ref of the child `id` of the same supervisor. It may not be up yet."""
+        """Look up another child of the same supervisor.
+
+        Args:
+            id: The ID of the sibling.
+
+        Returns:
+            The sibling's ref. The sibling may not be running yet.
+        """
         parent = self.path.rpartition("/")[0]
         return self.system.ref(f"{parent}/{id}" if parent else id)
 
     def send_after(self, delay_s: float, message: M) -> Timer:
-        """Send a message to this actor after `delay_s`. The timer ends with this incarnation."""
+        """Send a message to this actor after a delay.
+
+        Args:
+            delay_s: The delay in seconds.
+            message: The message to send.
+
+        Returns:
+            The timer, which is cancelled automatically when this incarnation exits.
+        """
         timer = self.system.timers.call_at(self.now() + delay_s, lambda: self._put(message))
         self._timers = [*(each for each in self._timers if each.pending), timer]
         return timer
 
     def send_every(self, period_s: float, message: M) -> Timer:
-        """Send a message to this actor every `period_s`, first after one period.
+        """Send a message to this actor periodically, starting after one period.
 
         A tick is skipped while the previous one is unread, so that ticks cannot fill the mailbox of a slow actor.
+
+        Args:
+            period_s: The interval in seconds. Values below 1 ms are rounded up to 1 ms.
+            message: The message to send.
+
+        Returns:
+            The timer, which is cancelled automatically when this incarnation exits.
+
+        Raises:
+            ValueError: `period_s` is not positive.
         """
         if not period_s > 0:
             raise ValueError(f"send_every needs a period of more than 0 s, got {period_s}")
@@ -105,73 +145,100 @@ class ActorContext(Generic[M]):
 
     @property
     def stop_requested(self) -> bool:
+        """Whether the actor has been asked to stop."""
         return self._stop.is_set()
 
     async def wait_stop(self) -> None:
-        """Wait until the actor is asked to end. For an actor whose own `run` does not read the mailbox."""
+        """Wait until the actor is asked to stop. Use this in a custom `run` that does not read the mailbox."""
         await self._stop.wait()
 
-    # -- for the incarnation
+    # -- internal methods, called by Incarnation
 
     def request_stop(self) -> None:
+        """Ask this incarnation to stop. For internal use."""
         if not self._stop.is_set():
             self._stop.set()
             self.mailbox.put_system(STOP)
 
     def close_mailbox(self, state: str) -> None:
-        """Refuse further messages with `state` as the reason, and answer each unread ask with `ActorDead`.
+        """Close the mailbox and fail each unread ask with `ActorDead`. For internal use.
 
-        A second call only updates the state.
+        Args:
+            state: The state to report to later senders. A second call only updates this value.
         """
         self.ref.unbind(state)
         unread = self.mailbox.close()
         asks = [item for item in unread if type(item) is Ask]
         for ask in asks:
-            ask.fail(ActorDead(f"{self.path} ended before it read the question"))
+            ask.fail(ActorDead(f"{self.path} exited before it read the request"))
         if unread:
             self.emit(MessagesDiscarded(path=self.path, at=self.now(), tells=len(unread) - len(asks), asks=len(asks)))
 
     def cancel_timers(self) -> None:
+        """Cancel all timers of this incarnation. For internal use."""
         for timer in self._timers:
             timer.cancel()
 
     def _put(self, message: M) -> None:
         if not self.mailbox.closed:
-            with suppress(MailboxFull):  # the mailbox has counted and reported it; a timer has no caller to tell
+            with suppress(MailboxFull):  # The mailbox already reported the overflow, and a timer has no caller.
                 self.mailbox.put_nowait(message)
 
 
 class Actor(Generic[M]):
-    """A loop that handles the messages of one mailbox, one at a time.
+    """The base class for actors, which process the messages in their mailbox one at a time.
 
-    Override `handle`, and where needed `on_start` and `on_stop` (`handle_call`, `init` and `terminate` of a
-    gen_server). Each incarnation is a new object: state does not survive a crash.
+    Override `handle`, and optionally `on_start` and `on_stop`. These correspond to `handle_call`, `init` and
+    `terminate` in an OTP gen_server. Each restart creates a new object, so state does not survive a crash.
 
-    An actor with a loop of its own overrides `run`. It ends when `run` returns, which it should do after
-    `ctx.wait_stop()`; it is cancelled when its `shutdown_s` are over.
+    To implement a custom loop, override `run` instead. The actor exits when `run` returns, which it should do once
+    `ctx.wait_stop()` returns. If it is still running `shutdown_s` seconds after a stop request, it is cancelled.
+
+    Attributes:
+        ctx: The actor's context, which is set before `on_start` is called.
     """
 
     ctx: ActorContext[M]
 
     async def on_start(self) -> None:
-        """Prepare the actor before its first message, within `start_s`. The next sibling starts after it returns."""
+        """Initialize the actor before its first message.
+
+        This method must finish within the spec's `start_s`. The next sibling starts after it returns.
+        """
 
     async def handle(self, message: M) -> Any:
-        """Handle one message. The return value answers an ask.
+        """Handle one message.
 
-        An exception ends the incarnation, and the asking task gets `RemoteError`. `raise Stop` ends it without a
-        failure.
+        If this method raises an exception, the actor fails and the caller of `ask` receives `RemoteError`. Raise `Stop`
+        to exit normally.
+
+        Args:
+            message: The message.
+
+        Returns:
+            The reply to an `ask`. The value is ignored for a `tell`.
+
+        Raises:
+            NotImplementedError: The subclass does not override this method.
         """
         raise NotImplementedError(f"{type(self).__name__} has no handle() for {type(message).__name__}")
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        """Clean up after the last message, however the actor ended, within `shutdown_s` (1 s if it was killed).
+        """Clean up after the last message, regardless of why the actor exited.
 
-        Not called for an incarnation that never came up.
+        This method must finish within the spec's `shutdown_s`, or within 1 second if the actor was killed. It is not
+        called if the actor failed to start.
+
+        Args:
+            exit: The reason for the exit.
         """
 
     async def run(self) -> None:
-        """Read the mailbox until asked to end."""
+        """Pass each message to `handle` until the actor is asked to stop.
+
+        Raises:
+            StopRequested: The actor was asked to stop.
+        """
         mailbox = self.ctx.mailbox
         handle = self.handle
         while True:
@@ -185,7 +252,7 @@ class Actor(Generic[M]):
 
     async def _handle_ask(self, ask: Ask) -> None:
         if ask.abandoned:
-            return  # nobody waits for the answer, and work for nothing would make an overload worse
+            return  # The caller is no longer waiting, and wasted work would make an overload worse.
         try:
             reply = await self.handle(ask.message)
         except Stop:
@@ -194,19 +261,26 @@ class Actor(Generic[M]):
         except BaseException as error:
             failure = failure_of(error)
             if failure is None:
-                ask.fail(ActorDead(f"{self.ctx.path} was killed before it answered"))
+                ask.fail(ActorDead(f"{self.ctx.path} was killed before it replied"))
             else:
                 ask.fail(RemoteError(type(failure).__name__, str(failure)))
             raise
         ask.reply(reply)
 
-    # -- for the incarnation and for supervisors; not to be overridden outside of `core`
+    # -- internal methods, called by incarnations and supervisors; do not override them outside `core`
 
     async def run_lifecycle(self, started: Callable[[], None]) -> None:
-        """Start and run until the end. Calls `started` once the actor is up."""
+        """Start the actor and run it until it exits. For internal use.
+
+        Args:
+            started: A callback to invoke once the actor has started.
+        """
         await self.on_start()
         started()
         await self.run()
 
     def on_stop_request(self) -> None:
-        """React to a stop request at once, outside of the actor's own task. A supervisor cancels a pending start."""
+        """React to a stop request immediately, outside the actor's own task. For internal use.
+
+        Supervisors override this method to cancel a pending start.
+        """

@@ -1,7 +1,7 @@
-"""The log events of a tree of actors, each a frozen value.
+"""Immutable events that describe what happens in a supervision tree.
 
-Log lines and metrics are derived from these in `observe`; nothing in `core` logs. `at` is the event loop's
-clock in seconds, `path` the actor's place in the tree (`root/executor/link`). `level` is the log level.
+`core` does not log. Instead, `observe` derives log lines and metrics from these events. Each event's `level` attribute
+is its log level.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ from fogactors.core.failure import failure_of
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """Why an actor ended.
+    """The reason why an actor exited.
 
-    `returned`: of its own accord; `stopped`: it was asked to; `failed`: it raised `error`; `killed`: it was cancelled.
+    Attributes:
+        kind: `returned` if the actor finished by itself, `stopped` if it was asked to stop, `failed` if it raised an
+            exception, or `killed` if it was cancelled.
+        error: The exception if the actor failed, otherwise `None`.
     """
 
     kind: Literal["returned", "stopped", "failed", "killed"]
@@ -25,7 +28,7 @@ class Exit:
 
     @property
     def is_failure(self) -> bool:
-        """Return whether a `transient` child is restarted after it."""
+        """Whether the actor failed or was killed. A `transient` child is restarted only in these cases."""
         return self.kind in ("failed", "killed")
 
     def __str__(self) -> str:
@@ -34,7 +37,12 @@ class Exit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActorEvent:
-    """An event of one actor."""
+    """The base class for events about an actor.
+
+    Attributes:
+        path: The actor's path in the supervision tree, such as `root/executor/link`.
+        at: The time of the event, in seconds on the event loop's clock.
+    """
 
     path: str
     at: float
@@ -42,7 +50,12 @@ class ActorEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActorStarted(ActorEvent):
-    """An incarnation is up. The first is number 1."""
+    """An event emitted when an actor has started.
+
+    Attributes:
+        incarnation: The incarnation number, starting at 1.
+        duration_s: The startup time in seconds.
+    """
 
     incarnation: int
     duration_s: float
@@ -52,7 +65,12 @@ class ActorStarted(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActorExited(ActorEvent):
-    """An incarnation that was up has ended."""
+    """An event emitted when a running actor exits.
+
+    Attributes:
+        incarnation: The incarnation number.
+        exit: The reason for the exit.
+    """
 
     incarnation: int
     exit: Exit
@@ -62,8 +80,13 @@ class ActorExited(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestartFailed(ActorEvent):
-    """An incarnation did not come up; it is tried again within the restart intensity. `pauses`: how many pauses in a
-    row did not help."""
+    """An event emitted when a restart fails. The supervisor retries, subject to its restart limit.
+
+    Attributes:
+        incarnation: The number of the incarnation that failed to start.
+        error: The startup error.
+        pauses: The number of consecutive pauses after which the child failed again.
+    """
 
     incarnation: int
     error: BaseException
@@ -74,7 +97,13 @@ class RestartFailed(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorPaused(ActorEvent):
-    """`child` failed more often than the restart intensity allows; it is tried again in `delay_s`."""
+    """An event emitted when a child exceeds the restart limit and its supervisor pauses before retrying.
+
+    Attributes:
+        child: The ID of the child.
+        delay_s: Seconds until the next restart.
+        pauses: The number of consecutive pauses, including this one.
+    """
 
     child: str
     delay_s: float
@@ -85,7 +114,13 @@ class SupervisorPaused(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorEscalated(ActorEvent):
-    """`child` failed more often than the restart intensity allows; the supervisor stops its children and fails."""
+    """An event emitted when a child exceeds the restart limit and its supervisor stops all children and fails.
+
+    Attributes:
+        child: The ID of the child.
+        restarts: The maximum number of restarts per period.
+        period_s: The length of the period in seconds.
+    """
 
     child: str
     restarts: int
@@ -96,7 +131,13 @@ class SupervisorEscalated(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildStuck(ActorEvent):
-    """The actor was cancelled and did not end: it shields itself or blocks. Nothing takes its place."""
+    """An event emitted when a cancelled actor does not exit, because it is shielded or blocked.
+
+    A stuck actor is not replaced.
+
+    Attributes:
+        waited_s: Seconds spent waiting for the actor to exit.
+    """
 
     waited_s: float
 
@@ -105,8 +146,14 @@ class ChildStuck(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MailboxOverflow(ActorEvent):
-    """A message was refused or, under `drop_oldest`, lost. Emitted at the 1st, 2nd, 4th, 8th ..., so that a flood stays
-    cheap."""
+    """An event emitted when a full mailbox rejects a message or, with `drop_oldest`, drops one.
+
+    To limit overhead, it is emitted only for the 1st, 2nd, 4th and 8th overflow, and so on.
+
+    Attributes:
+        policy: The mailbox's overflow policy.
+        total: The number of messages rejected or dropped so far.
+    """
 
     policy: str
     total: int
@@ -116,7 +163,12 @@ class MailboxOverflow(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MessagesDiscarded(ActorEvent):
-    """Messages were left in the mailbox when the actor ended. Each ask among them was answered `ActorDead`."""
+    """An event emitted when an actor exits with unread messages in its mailbox.
+
+    Attributes:
+        tells: The number of discarded tells.
+        asks: The number of discarded asks, each of which failed with `ActorDead`.
+    """
 
     tells: int
     asks: int
@@ -126,7 +178,13 @@ class MessagesDiscarded(ActorEvent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SubscriberFailed(ActorEvent):
-    """A subscriber of these events raised and was removed: an observer must not stop what it observes."""
+    """An event emitted when a subscriber raises an exception.
+
+    The subscriber is removed so that it cannot disrupt the actors that it observes.
+
+    Attributes:
+        error: The exception that the subscriber raised.
+    """
 
     error: BaseException
 
@@ -134,22 +192,28 @@ class SubscriberFailed(ActorEvent):
 
 
 class Events:
-    """Hands each event to every subscriber that wants it, at once and in order of subscription. Subscribers are plain
-    functions that do not block."""
+    """A dispatcher that delivers events to subscribers synchronously, in subscription order.
+
+    Subscribers must be synchronous functions that do not block.
+    """
 
     def __init__(self) -> None:
         self._subscribers: dict[Callable[[object], None], Callable[[type], bool]] = {}
-        # By type: there are few types, and events come with every task.
+        # Cache subscribers by event type, because there are few types and every task emits events.
         self._of_type: dict[type, tuple[Callable[[object], None], ...]] = {}
 
     def subscribe(
         self, subscriber: Callable[[object], None], wants: Callable[[type], bool] = lambda _: True
     ) -> Callable[[], None]:
-        """Call `subscriber` with each event from now on. Return the function that ends the subscription.
+        """Subscribe to future events.
 
         Args:
-            subscriber: the function.
-            wants: returns whether it wants events of a type. Asked once for each type.
+            subscriber: The function to call with each event.
+            wants: A filter that returns whether to deliver events of a given type. Its result is cached for each type.
+                By default, all events are delivered.
+
+        Returns:
+            A function that cancels the subscription.
         """
         self._subscribers[subscriber] = wants
         self._of_type.clear()
@@ -160,7 +224,11 @@ class Events:
         self._of_type.clear()
 
     def emit(self, event: object) -> None:
-        """Hand an event to every subscriber that wants it."""
+        """Deliver an event to every subscriber whose filter accepts its type.
+
+        Args:
+            event: The event, which can be any object.
+        """
         kind = type(event)
         subscribers = self._of_type.get(kind)
         if subscribers is None:
@@ -173,6 +241,6 @@ class Events:
                 if failure_of(error) is None:
                     raise
                 if subscriber not in self._subscribers:
-                    continue  # it left by itself, or failed on an event within this one
+                    continue  # It already unsubscribed, or was removed after failing on a nested event.
                 self._remove(subscriber)
                 self.emit(SubscriberFailed(path=repr(subscriber), at=getattr(event, "at", 0.0), error=error))

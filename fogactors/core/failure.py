@@ -1,4 +1,4 @@
-"""Tell a failure of the code that raised an exception from an exception meant for the whole program."""
+"""Distinguish failures in user code from exceptions that must propagate, such as Ctrl-C."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from fogactors.errors import StrayCancellation, leaves
 
 
 def failure_of(error: BaseException) -> BaseException | None:
-    """Return the failure of the user's code, or `None` when `error` must be raised again.
+    """Return the failure to report for `error`, or `None` if the caller must re-raise it.
 
-    Every exception is a failure of the handler that raised it, also the panic of a Rust extension and `sys.exit()`,
-    which would otherwise end the work of all other handlers. This excludes Ctrl-C, a cancellation that we
-    requested, and the `GeneratorExit` with which Python closes the calling coroutine.
+    Almost every exception counts as a failure of the handler that raised it. This includes a panic in a Rust extension
+    and `sys.exit()`, which would otherwise abort all other handlers. Only Ctrl-C, a cancellation that we requested, and
+    the `GeneratorExit` that closes the calling coroutine must propagate.
 
-    A cancellation that a library caused from inside becomes a `StrayCancellation`. If it passed, it would end a task
-    group as if all tasks had succeeded.
+    A cancellation that originates in a library becomes a `StrayCancellation`. If it propagated, the task group would
+    exit as if all its tasks had succeeded.
     """
     if isinstance(error, Exception):
         return error
@@ -30,6 +30,6 @@ def failure_of(error: BaseException) -> BaseException | None:
     if any(isinstance(cause, anyio.get_cancelled_exc_class()) for cause in causes):
         if anyio.current_effective_deadline() == -math.inf:
             return None
-        stray = StrayCancellation("it was cancelled from inside, by a library or by the end of the event loop")
+        stray = StrayCancellation("cancelled unexpectedly, by a library or by event loop shutdown")
         return stray.with_traceback(error.__traceback__)
     return error

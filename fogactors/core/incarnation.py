@@ -1,4 +1,4 @@
-"""One life of an actor: a task, a cancel scope, a mailbox, and the exit that it ends with."""
+"""Incarnations: single runs of an actor, each with a task, a cancel scope, a mailbox and an exit reason."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ if TYPE_CHECKING:
 
 
 KILLED_CLEANUP_S = 1.0
-"""Seconds that `on_stop` gets after the actor was cancelled."""
+"""The time limit in seconds for `on_stop` after the actor was cancelled."""
 
 
 class Incarnation:
-    """One life of an actor. The starter runs `run` in a task group and waits for `start_finished`, later for `done`.
+    """A single run of an actor, from start to exit.
 
-    Until the actor is up, it can be cancelled from outside like any task. From then on its scope is shielded and only
-    `kill` ends it. So when a whole tree is cancelled, each supervisor still stops its children in reverse order; plain
-    nested task groups would unwind in another order.
+    The owner calls `run` in a task group, then waits for `start_finished` and later for `done`.
+
+    While the actor is starting, it can be cancelled like any other task. Once it has started, its scope is shielded and
+    only `kill` cancels it. This lets each supervisor stop its children in reverse order even when the whole tree is
+    cancelled, which plain nested task groups would not do.
     """
 
     def __init__(
@@ -48,7 +50,7 @@ class Incarnation:
         self.system = system
         self.scope = anyio.CancelScope()
         self.start_finished = anyio.Event()
-        """Set when the actor is up, or has ended without coming up."""
+        """Set when the actor has started or has failed to start."""
         self.done = anyio.Event()
         self.is_up = False
         self.exit: Exit | None = None
@@ -59,12 +61,12 @@ class Incarnation:
     async def run(self, on_exit: Callable[[Incarnation], None]) -> None:
         """Run the actor, then call `on_exit`.
 
-        Raises nothing but a cancellation from outside, and that only before the actor is up.
+        The only exception that propagates is an external cancellation during startup.
         """
         started_at = self.system.clock()
 
         def started() -> None:
-            self.scope.shield = True  # not earlier, or a start could not be cancelled
+            self.scope.shield = True  # Shielding any earlier would make startup impossible to cancel.
             self.is_up = True
             self.ref.bind(self, self.context.mailbox)
             self._emit(ActorStarted, incarnation=self.number, duration_s=self.system.clock() - started_at)
@@ -87,10 +89,10 @@ class Incarnation:
         self.scope.cancel()
 
     async def stop(self) -> bool:
-        """Request a stop, wait `shutdown_s`, cancel, and wait `CANCEL_GRACE_S`. Return false if it still runs then.
+        """Request a stop, and cancel the actor after `shutdown_s`. Return whether it exited.
 
-        A worker that is not up yet is cancelled at once. A supervisor is not: it ends the start that it waits for, and
-        needs its time to stop the children that are up.
+        After cancelling, this waits up to `CANCEL_GRACE_S`. A worker that is still starting is cancelled immediately.
+        A starting supervisor is not, because it needs time to abort the pending start and stop its running children.
         """
         timeout_s = self.spec.shutdown_s if self.is_up or self.spec.kind == "supervisor" else 0.0
         if timeout_s > 0:
@@ -108,7 +110,7 @@ class Incarnation:
         try:
             actor = self.actor = self.factory()
             if not isinstance(cast("object", actor), Actor):
-                raise StartFailed(f"{self.ref.path}: its factory returned {actor!r}, which is no Actor")
+                raise StartFailed(f"{self.ref.path}: its factory returned {actor!r}, which is not an Actor")
             actor.ctx = self.context
             await actor.run_lifecycle(started)
         except Stop:
@@ -121,15 +123,15 @@ class Incarnation:
                 outcome = Exit("failed", failure)
             elif self.is_up and isinstance(error, anyio.get_cancelled_exc_class()):
                 outcome = Exit("killed")
-            else:  # during the start an outer scope may have been cancelled
+            else:  # An outer scope may have been cancelled during startup.
                 raise
         if not self.is_up or self.actor is None:
             return outcome
-        # Before the cleanup, which may take long: tasks with an open question must not wait for it.
+        # Close the mailbox first, so that callers with pending asks do not wait for a slow cleanup.
         self.context.close_mailbox("stopping")
         try:
-            # The scope of a killed actor is cancelled, so its cleanup needs a shield. Otherwise there is none, so that
-            # a kill can cut the cleanup short.
+            # A killed actor's scope is already cancelled, so its cleanup needs a shield. Other cleanups are left
+            # unshielded so that a kill can interrupt them.
             killed = outcome.kind == "killed"
             with anyio.move_on_after(KILLED_CLEANUP_S if killed else self.spec.shutdown_s, shield=killed):
                 await self.actor.on_stop(outcome)
@@ -154,10 +156,10 @@ class Incarnation:
         if type(dropped) is Ask:
             dropped.fail(
                 MailboxFull(
-                    f"{self.ref.path}: its mailbox is full; the question was dropped as the oldest", code="dropped"
+                    f"{self.ref.path}: the mailbox is full; this request was the oldest and was dropped", code="dropped"
                 )
             )
-        if total & (total - 1) == 0:  # a power of two: a flood of messages must not become a flood of events
+        if total & (total - 1) == 0:  # Emit only at powers of two, to avoid a flood of events.
             self._emit(MailboxOverflow, policy=self.spec.overflow, total=total)
 
     def _emit(self, event: Callable[..., Any], **fields: Any) -> None:

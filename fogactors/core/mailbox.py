@@ -1,9 +1,9 @@
 """A bounded message queue with one reader, the actor.
 
-`asyncio.Queue` does not fit: it has no overflow policy, cannot be closed with unread messages left, and has no place
-for supervision messages, which must pass the bound (a supervisor with a full mailbox must still learn of exits).
+`asyncio.Queue` is not suitable. It has no overflow policy, cannot be closed with unread messages, and cannot let
+supervision messages bypass its size limit. A supervisor with a full mailbox must still be notified when a child exits.
 
-A waiter only wakes the reader or a sender; it never carries the message. So a cancelled reader loses nothing.
+Waiters only wake the reader or a sender and never carry a message, so cancelling the reader cannot lose a message.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from fogactors.core.timers import Waiter
 from fogactors.errors import ActorDead, MailboxFull
 
 Overflow = Literal["block", "reject", "drop_oldest"]
-"""What a full mailbox does. `block`: `tell` waits and `tell_nowait` raises `MailboxFull`. `reject`: both raise.
-`drop_oldest`: the oldest message is lost, and counted."""
+"""The policy for a full mailbox. With `block`, `tell` waits and `tell_nowait` raises `MailboxFull`. With `reject`, both
+raise. With `drop_oldest`, the oldest message is dropped and counted."""
 
 _MESSAGES_PER_TURN = 64
-"""Messages that the reader takes before other tasks get a turn, so that a fast sender cannot block the event loop."""
+"""The number of messages read before yielding to other tasks, so that a fast sender cannot block the event loop."""
 
 
 class Mailbox:
-    """A queue of at most `capacity` messages, and an unbounded one of supervision messages.
+    """A bounded queue of ordinary messages, plus an unbounded queue of supervision messages.
 
     Args:
-        path: the actor's path, for errors.
-        capacity: messages.
-        overflow: what to do when it is full.
-        new_waiter: makes a one-shot wait.
-        on_overflow: called with the dropped message (`None` when the new one was refused) and the number of all
-            messages that were dropped or refused so far.
+        path: The actor's path, for error messages.
+        capacity: The maximum number of ordinary messages.
+        overflow: The policy to apply when the mailbox is full.
+        new_waiter: A factory for one-shot waiters.
+        on_overflow: Called with the dropped message (`None` if the new message was rejected) and the total number of
+            messages dropped or rejected so far.
     """
 
     def __init__(
@@ -65,8 +65,8 @@ class Mailbox:
         """Add a message, or handle the overflow.
 
         Raises:
-            MailboxFull: it is full and its policy is not `drop_oldest`.
-            ActorDead: it is closed.
+            MailboxFull: The mailbox is full and its policy is not `drop_oldest`.
+            ActorDead: The mailbox is closed.
         """
         if self.closed:
             raise ActorDead(f"{self._path}: its mailbox is closed")
@@ -80,10 +80,10 @@ class Mailbox:
         self._wake_reader()
 
     async def put(self, item: Any) -> None:
-        """Add a message; under `block`, wait for space, first come, first served. The caller limits the wait."""
+        """Add a message. With the `block` policy, wait for space in FIFO order. The caller must apply a timeout."""
         full = len(self.items) >= self.capacity
         if self.overflow == "block":
-            # Earlier senders go first, also when a new sender happens to find space.
+            # Earlier senders go first, even if space is available when a new sender arrives.
             if (full or self.senders) and not self.closed:
                 await self._wait_for_space()
         elif full:
@@ -99,7 +99,7 @@ class Mailbox:
         try:
             await waiter
             while len(self.items) >= self.capacity and not self.closed:
-                # A `put_nowait` took the space first. Only the first sender is ever woken, so we keep the first place.
+                # A `put_nowait` took the space. Only the first sender is ever woken, so stay at the head of the queue.
                 waiter = self.senders[0] = self._new_waiter()
                 await waiter
         except BaseException:
@@ -109,7 +109,7 @@ class Mailbox:
         self.senders.remove(waiter)
 
     def put_system(self, item: Any) -> None:
-        """Add a supervision message. It is never refused and is read before all others; a closed mailbox drops it."""
+        """Add a supervision message, which bypasses the size limit and is read first. A closed mailbox drops it."""
         if not self.closed:
             self._system.append(item)
             self._wake_reader()
@@ -124,7 +124,7 @@ class Mailbox:
                 if self._taken >= _MESSAGES_PER_TURN:
                     self._taken = 0
                     await checkpoint()
-                    continue  # a supervision message may have arrived meanwhile
+                    continue  # A supervision message may have arrived during the checkpoint.
                 item = self.items.popleft()
                 if self.senders:
                     self._wake_sender()
@@ -137,7 +137,7 @@ class Mailbox:
                 self.reader = None
 
     def close(self) -> list[Any]:
-        """Refuse further messages, wake all waiting senders, and return the unread messages."""
+        """Reject further messages, wake all waiting senders, and return the unread messages."""
         self.closed = True
         unread = list(self.items)
         self.items.clear()

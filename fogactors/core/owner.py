@@ -1,8 +1,8 @@
 """A task group that one task opens and another may close.
 
-A task group must be left by the task that entered it. But pytest-asyncio runs the two halves of a fixture in separate
-tasks, and so do unittest and the cells of a notebook. Therefore a third task, the owner, enters and leaves the group.
-It has no parent: outside of `bus/` this is the only place that starts a task without a task group.
+A task group must be exited by the task that entered it. However, pytest-asyncio and unittest run setup and teardown in
+separate tasks, and notebooks do the same for each cell. A third task, the owner, therefore enters and exits the group.
+The owner has no parent. Outside `bus/`, this is the only place that starts a task without a task group.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ import anyio
 from anyio.abc import TaskGroup
 
 _owners: Final = set[asyncio.Task[None]]()
-"""The event loop keeps only weak references to tasks, so an owner that is never closed would be collected."""
+"""Strong references to the owner tasks. The event loop holds only weak ones, which would not prevent collection."""
 
 
 class OwnedTaskGroup:
     """The task group of a long-lived object: `async with OwnedTaskGroup("actor system") as tasks`.
 
-    Leaving it cancels the tasks that still run in it. An error of the body is raised as it is, without an
-    `ExceptionGroup`.
+    Exiting the block cancels any tasks that are still running. An exception from the block propagates unchanged,
+    without an `ExceptionGroup`.
 
-    When the group ends by itself, because a child failed or its scope was cancelled, the task that opened it is
-    cancelled, as with any task group. The child's error is raised on leaving, in whichever task that happens.
+    If a child fails or the group's scope is cancelled, the task that opened the group is cancelled, as with any task
+    group. The child's error is raised in whichever task exits the block.
 
-    On trio, where only tests run, it must be left by the task that entered it.
+    On trio, which is used only in tests, the same task must enter and exit the block.
 
     Args:
-        name: the object that the group belongs to, for errors.
+        name: A name for the object that owns the group, used in error messages.
     """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._cancel_message = f"the {name} {id(self):x} has ended"
+        self._cancel_message = f"the {name} {id(self):x} has stopped"
         self._tasks: TaskGroup
         self._owner: asyncio.Task[None] | None = None
         self._opener: asyncio.Task[object] | None = None
@@ -65,7 +65,7 @@ class OwnedTaskGroup:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        """Return true when `error` is only the cancellation that told the opener about the end of the group."""
+        """Close the group, and suppress `error` if it is the cancellation that the group sent to the opener."""
         self._close()
         if self._owner is None:
             if error is not None and not isinstance(error, anyio.get_cancelled_exc_class()):
@@ -77,7 +77,7 @@ class OwnedTaskGroup:
             self._opener.uncancel()
         if error is not None and not self._is_own_cancellation(error):
             if self._failure is not None:
-                error.add_note(f"meanwhile the {self._name} failed: {self._failure!r}")
+                error.add_note(f"the {self._name} also failed: {self._failure!r}")
             return False
         if self._failure is not None:
             raise self._failure
@@ -100,30 +100,30 @@ class OwnedTaskGroup:
                     await anyio.sleep_forever()
                 finally:
                     self._cancel_opener()
-        except BaseException as error:  # nobody awaits this task, so `__aexit__` raises it
+        except BaseException as error:  # Nothing awaits this task, so `__aexit__` raises the error.
             self._failure = error
 
     def _cancel_opener(self) -> None:
-        """Cancel the opener if the group ends by itself. At once, because tasks in the group may need it to stop."""
+        """Cancel the opener as soon as the group exits unexpectedly, since its tasks may be waiting for the opener."""
         if self._is_closing:
             return
         if self._tasks.cancel_scope.cancel_called:
             self._has_cancelled_opener = self._opener is not None and self._opener.cancel(self._cancel_message)
         else:
-            text = f"the event loop ended before the {self._name} was closed; leave its `async with`"
+            text = f"the event loop stopped before the {self._name} was closed; exit its `async with` block first"
             warnings.warn(text, ResourceWarning, source=self, stacklevel=1)
 
 
 async def _wait_for_cleanup(owner: asyncio.Task[None]) -> asyncio.CancelledError | None:
     """Wait for the owner's cleanup, which is bounded.
 
-    A cancellation of the caller does not cut it short; it is returned.
+    Cancelling the caller does not interrupt the wait. The cancellation is returned instead.
     """
     cancelled: asyncio.CancelledError | None = None
     with anyio.CancelScope(shield=True):
         while True:
             try:
-                await asyncio.sleep(0)  # a cancellation that was requested before this call must arrive here
+                await asyncio.sleep(0)  # Deliver any cancellation that was requested before this call.
                 await asyncio.wait([owner])
                 return cancelled
             except asyncio.CancelledError as error:

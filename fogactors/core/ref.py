@@ -1,4 +1,4 @@
-"""Addresses of actors. A ref belongs to a place in the tree, not to an incarnation, so it survives restarts."""
+"""Actor references. A ref identifies a path in the tree rather than an incarnation, so it survives restarts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,13 @@ class _Failure:
 
 
 class Ask:
-    """A message whose sender waits for an answer. Only the first answer counts, and only if it is in time."""
+    """A message whose sender is waiting for a reply.
+
+    Only the first reply is delivered, and only if it arrives before the timeout.
+
+    Attributes:
+        message: The message that was passed to `Ref.ask`.
+    """
 
     __slots__ = ("_waiter", "message")
 
@@ -35,22 +41,37 @@ class Ask:
 
     @property
     def abandoned(self) -> bool:
-        """Return whether the sender waits no more: it timed out, was cancelled, or has its answer."""
+        """Whether the sender has stopped waiting because it timed out, was cancelled or received a reply."""
         return self._waiter.done()
 
     def reply(self, value: Any) -> None:
+        """Reply to the sender, if it is still waiting.
+
+        Args:
+            value: The value for `Ref.ask` to return.
+        """
         if not self._waiter.done():
             self._waiter.set_result(value)
 
     def fail(self, error: Exception) -> None:
-        """Raise `error` in the task that asked."""
+        """Fail the request, if the sender is still waiting.
+
+        Args:
+            error: The exception for `Ref.ask` to raise.
+        """
         self.reply(_Failure(error))
 
 
 class Ref(Generic[M]):
-    """The address of an actor that takes messages of type `M`.
+    """The address of an actor that accepts messages of type `M`.
 
-    Get one from `ActorSystem.start`, `Context.sibling` or `ActorSystem.ref`.
+    A ref remains valid when the actor restarts. Do not create refs directly; get them from `ActorSystem.start`,
+    `ActorContext.sibling` or `ActorSystem.ref`.
+
+    Args:
+        path: The actor's path in the supervision tree.
+        timers: The actor system's timers, used for ask timeouts.
+        new_waiter: A factory for the one-shot waiters that receive replies.
     """
 
     __slots__ = ("__weakref__", "_incarnation", "_mailbox", "_new_waiter", "_state", "_timers", "path")
@@ -68,7 +89,7 @@ class Ref(Generic[M]):
 
     @property
     def is_alive(self) -> bool:
-        """Return whether an incarnation is up at this moment."""
+        """Whether the actor is currently running."""
         return self._mailbox is not None
 
     @property
@@ -77,11 +98,14 @@ class Ref(Generic[M]):
         return 0 if self._mailbox is None else len(self._mailbox)
 
     def tell_nowait(self, message: M) -> None:
-        """Send a message without waiting for anything.
+        """Send a message without waiting.
+
+        Args:
+            message: The message to send.
 
         Raises:
-            ActorDead: no incarnation is up.
-            MailboxFull: the mailbox is full, and its policy is not `drop_oldest`.
+            ActorDead: The actor is not running.
+            MailboxFull: The mailbox is full and its policy is not `drop_oldest`.
         """
         mailbox = self._mailbox
         if mailbox is None:
@@ -97,11 +121,17 @@ class Ref(Generic[M]):
             mailbox.put_nowait(message)
 
     async def tell(self, message: M) -> None:
-        """Send a message. Wait for space if the mailbox is full and its policy is `block`; the caller limits the wait.
+        """Send a message without waiting for a reply.
+
+        If the mailbox is full and its policy is `block`, this waits for space. The wait has no timeout, so the caller
+        should apply one.
+
+        Args:
+            message: The message to send.
 
         Raises:
-            ActorDead: no incarnation is up, or it ended during the wait.
-            MailboxFull: the mailbox is full and its policy is `reject`.
+            ActorDead: The actor is not running, or it exited during the wait.
+            MailboxFull: The mailbox is full and its policy is `reject`.
         """
         mailbox = self._mailbox
         if mailbox is None:
@@ -109,17 +139,20 @@ class Ref(Generic[M]):
         await mailbox.put(message)
 
     async def ask(self, message: M, timeout: float = 5.0) -> Any:
-        """Send a message and return what the actor's `handle` returns.
+        """Send a message and wait for the reply.
 
         Args:
-            message: the question.
-            timeout: seconds in all, including the wait for space in the mailbox.
+            message: The message to send.
+            timeout: The total timeout in seconds, including any wait for space in the mailbox. Defaults to 5.
+
+        Returns:
+            The return value of the actor's `handle` method.
 
         Raises:
-            AskTimeout: no answer came in time.
-            ActorDead: no incarnation is up, or it ended before it answered. Raised at once.
-            RemoteError: the actor's `handle` raised.
-            MailboxFull: the mailbox is full, and its policy is not `block`.
+            AskTimeout: The actor did not reply in time.
+            ActorDead: The actor is not running, or it exited before replying. Raised without waiting for the timeout.
+            RemoteError: The actor's `handle` method raised an exception.
+            MailboxFull: The mailbox is full and its policy is not `block`.
         """
         mailbox = self._mailbox
         if mailbox is None:
@@ -137,29 +170,41 @@ class Ref(Generic[M]):
         finally:
             timers.forget(bucket, waiter)
         if reply is TIMED_OUT:
-            raise AskTimeout(f"{self.path} did not answer {type(message).__name__} within {timeout:g} s")
+            raise AskTimeout(f"{self.path} did not reply to {type(message).__name__} within {timeout:g} s")
         if type(reply) is _Failure:
             raise reply.error
         return reply
 
     def stop(self) -> None:
-        """Ask the actor to end. Its supervisor restarts a `permanent` child; to stop it for good, send `StopChild`."""
+        """Ask the actor to stop.
+
+        A `permanent` child is restarted afterward. To prevent that, send `StopChild` to its supervisor instead.
+        """
         if self._incarnation is not None:
             self._incarnation.request_stop()
 
     def kill(self) -> None:
-        """Cancel the actor. Its exit is a failure."""
+        """Cancel the actor. Its supervisor treats the exit as a failure."""
         if self._incarnation is not None:
             self._incarnation.kill()
 
-    # -- for incarnations and supervisors
+    # -- internal methods, called by incarnations and supervisors
 
     def bind(self, incarnation: Incarnation, mailbox: Mailbox) -> None:
-        """Deliver messages to this incarnation from now on."""
+        """Route future messages to an incarnation. For internal use.
+
+        Args:
+            incarnation: The incarnation that has started.
+            mailbox: Its mailbox.
+        """
         self._incarnation, self._mailbox, self._state = incarnation, mailbox, "running"
 
     def unbind(self, state: str) -> None:
-        """Raise `ActorDead` for messages from now on, with `state` as the reason."""
+        """Reject future messages with `ActorDead`. For internal use.
+
+        Args:
+            state: The actor's state, which is included in the error message.
+        """
         self._incarnation, self._mailbox, self._state = None, None, state
 
     def _dead(self) -> ActorDead:

@@ -1,7 +1,7 @@
-"""Stop a blocking call on SIGTERM and Ctrl-C: a `run()` in an event loop, or a wait in a thread.
+"""Signal handling that stops blocking calls, such as `run()` or a wait in a thread, on SIGTERM or Ctrl-C.
 
-Python installs signal handlers only in the main thread, so ours exist while a call blocks there. They stop all blocking
-calls of the process, including those in other threads.
+Python can install signal handlers only in the main thread, so ours are active only while a call blocks in that thread.
+They stop all blocking calls in the process, including those in other threads.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from typing import Any, Final
 import anyio
 
 REPEAT_S: Final = 0.2
-"""Seconds within which a second signal counts as the first: `timeout` sends one to the process and one to its group."""
+"""Seconds during which a repeated signal is ignored. The `timeout` command signals both the process and its group."""
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 Stop = Callable[[str], object]
 
 
 class _Handlers:
-    """The signal handlers of one process. A forked child makes its own, because the blocking calls are its parent's."""
+    """The signal handlers of one process. A forked child creates new ones, since it does not inherit blocking calls."""
 
     def __init__(self) -> None:
         self.stops: dict[object, Stop] = {}
@@ -51,7 +51,7 @@ class _Handlers:
 
     def restore(self) -> None:
         for number, before in self._before.items():
-            if signal.getsignal(number) == self._on_signal:  # else the program has replaced it
+            if signal.getsignal(number) == self._on_signal:  # Otherwise the application has replaced our handler.
                 signal.signal(number, before)
         self._before.clear()
 
@@ -60,9 +60,9 @@ class _Handlers:
         if self._signaled is None:
             self._signaled = now
             for stop in tuple(self.stops.values()):
-                stop(f"{signal.Signals(number).name}; again to stop at once")
+                stop(f"{signal.Signals(number).name}; send it again to stop immediately")
         elif now - self._signaled >= REPEAT_S:
-            os.write(2, b"fogactors: stopped at once by a second signal; unfinished work is delivered again\n")
+            os.write(2, b"fogactors: stopped immediately by a second signal; unfinished work will be redelivered\n")
             os._exit(128 + number)
 
 
@@ -85,12 +85,12 @@ if hasattr(os, "register_at_fork"):  # Windows has no fork.
 
 @contextmanager
 def stopped_by_signals(stop: Stop) -> Generator[None]:
-    """Call `stop` with the reason on the first SIGINT or SIGTERM; a second one ends the process with 130 or 143.
+    """Call `stop` with a reason on the first SIGINT or SIGTERM. On the second, exit with code 130 or 143.
 
-    Does not replace the program's own handlers, and does not handle ignored signals.
+    Signals that the application handles or ignores are left unchanged.
 
     Args:
-        stop: runs in a signal handler, so it must neither block nor take a lock.
+        stop: The callback. It runs in a signal handler, so it must not block or acquire a lock.
     """
     handlers, key = _handlers, object()
     in_main = threading.current_thread() is threading.main_thread()
@@ -107,16 +107,16 @@ def stopped_by_signals(stop: Stop) -> Generator[None]:
 
 @contextmanager
 def stop_signal() -> Generator[anyio.Event]:
-    """Yield an event that SIGINT or SIGTERM sets. The form of `stopped_by_signals` for code in an event loop."""
+    """Yield an event that is set on SIGINT or SIGTERM. This is the event loop version of `stopped_by_signals`."""
     event = anyio.Event()
     try:
         loop = asyncio.get_running_loop()
-    except RuntimeError:  # trio, where only tests run
+    except RuntimeError:  # Running on trio, which is used only in tests.
         yield event
         return
 
     def stop(reason: str) -> None:
-        with suppress(RuntimeError):  # the loop of another thread was closed just now
+        with suppress(RuntimeError):  # The loop runs in another thread and has just closed.
             loop.call_soon_threadsafe(event.set)
 
     with stopped_by_signals(stop):

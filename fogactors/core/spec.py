@@ -15,23 +15,32 @@ from fogactors.core.mailbox import Overflow
 from fogactors.errors import SpecError
 
 Restart = Literal["permanent", "transient", "temporary"]
-"""When a child is restarted. `permanent`: always. `transient`: only after a failure. `temporary`: never; its spec is
-deleted when it ends."""
+"""When a child is restarted. A `permanent` child is always restarted, and a `transient` child only after a failure. A
+`temporary` child is never restarted, and its spec is deleted when it exits."""
 
 Strategy = Literal["one_for_one", "one_for_all", "rest_for_one"]
-"""Which children are restarted when one fails: only that child; all; that child and those started after it."""
+"""Which children are restarted when one fails. `one_for_one` restarts only that child, `one_for_all` restarts all
+children, and `rest_for_one` restarts that child and those started after it."""
 
 Exceeded = Literal["escalate", "pause"]
-"""What a supervisor does after too many restarts. `escalate`: stop the children and fail. `pause`: wait, longer each
-time, and try again; for links to external services, whose outage is no bug of ours."""
+"""What a supervisor does when its restart limit is exceeded. With `escalate`, it stops its children and fails. With
+`pause`, it retries after increasing delays, which suits connections to external services that may have outages."""
 
 CANCEL_GRACE_S = 2.0
-"""Seconds after a cancellation until the child is reported as stuck."""
+"""Seconds that a cancelled child has to exit before it is reported as stuck."""
 
 
 @dataclass(frozen=True, slots=True)
 class Intensity:
-    """The limit of restarts: at most `max_restarts` within any `period_s` seconds (OTP's `intensity` and `period`)."""
+    """A supervisor's restart limit, equivalent to `intensity` and `period` in OTP.
+
+    Attributes:
+        max_restarts: The maximum number of restarts within any period. Defaults to 3.
+        period_s: The length of the period in seconds. Defaults to 5.
+
+    Raises:
+        SpecError: `max_restarts` is negative, or `period_s` is not positive.
+    """
 
     max_restarts: int = 3
     period_s: float = 5.0
@@ -43,11 +52,15 @@ class Intensity:
             raise SpecError(f"restart period must be more than 0 s, got {self.period_s}")
 
     def record(self, restarts: tuple[float, ...], now: float) -> tuple[tuple[float, ...], bool]:
-        """Add a restart at `now` to the times of earlier ones.
+        """Record a restart and check the limit.
+
+        Args:
+            restarts: The times of earlier restarts, in seconds.
+            now: The time of this restart, in seconds.
 
         Returns:
-            The restarts within the period, and whether they are too many. As in OTP, one that is exactly `period_s`
-            old still counts.
+            The restart times within the current period, and whether they exceed the limit. As in OTP, a restart that
+            is exactly `period_s` old still counts.
         """
         window = (*(at for at in restarts if now - at <= self.period_s), now)
         return window, len(window) > self.max_restarts
@@ -55,13 +68,17 @@ class Intensity:
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """A delay that grows with each try.
+    """An exponential backoff policy with jitter.
 
-    Args:
-        first_s: the first delay in seconds.
-        max_s: the longest delay in seconds.
-        factor: the ratio of one delay to the one before it.
-        jitter: the random share of each delay (0 to 1), so that many clients of a broker do not reconnect together.
+    Attributes:
+        first_s: The initial delay in seconds. Defaults to 0.2.
+        max_s: The maximum delay in seconds. Defaults to 30.
+        factor: The multiplier applied after each attempt. Defaults to 2.
+        jitter: The maximum fraction, from 0 to 1, by which each delay is randomly reduced, so that clients do not all
+            reconnect at the same time. Defaults to 0.5.
+
+    Raises:
+        SpecError: A value is out of range.
     """
 
     first_s: float = 0.2
@@ -75,30 +92,39 @@ class Backoff:
         if self.factor < 1:
             raise SpecError(f"backoff factor must be at least 1, got {self.factor}")
         if not 0 <= self.jitter <= 1:
-            raise SpecError(f"backoff jitter must be within 0 and 1, got {self.jitter}")
+            raise SpecError(f"backoff jitter must be between 0 and 1, got {self.jitter}")
 
     def delay(self, tries: int, rng: random.Random) -> float:
-        """Return the seconds to wait after `tries` earlier waits."""
-        # The exponent has a limit because 2.0 ** 1100 overflows, and an outage may last for days.
+        """Calculate the next delay.
+
+        Args:
+            tries: The number of previous delays.
+            rng: The random number generator for jitter.
+
+        Returns:
+            The delay in seconds.
+        """
+        # The exponent is capped because 2.0 ** 1100 overflows, and an outage may last for days.
         full = min(self.max_s, self.first_s * self.factor ** min(tries, 64))
         return full * (1 - self.jitter * rng.random())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChildSpec:
-    """The policy of one worker.
+    """The specification of a worker, meaning an actor that is not a supervisor.
 
-    Args:
-        id: unique among the children of its supervisor.
-        factory: makes a new actor for each incarnation.
-        restart: when to restart it.
-        start_s: seconds for `on_start`.
-        shutdown_s: seconds between a stop request and cancellation; 0 cancels at once.
-        mailbox: capacity in messages.
-        overflow: what a full mailbox does.
-        backoff: delays of its own under a supervisor with `exceeded="pause"`; by default the supervisor's.
-        slow_after: errors of `on_start` that an immediate retry cannot fix, such as a wrong password. After one of
-            these the supervisor's `backoff` applies instead of the child's.
+    Attributes:
+        id: The child's ID, which must be unique within its supervisor.
+        factory: A callable that creates a new actor for each start or restart.
+        restart: When to restart the actor. Defaults to `permanent`.
+        start_s: The time limit for `on_start`, in seconds. Defaults to 10.
+        shutdown_s: Seconds between a stop request and cancellation; 0 cancels immediately. Defaults to 5.
+        mailbox: The mailbox capacity in messages. Defaults to 1000.
+        overflow: The policy for a full mailbox. Defaults to `block`.
+        backoff: The restart delays for this child under a supervisor with `exceeded="pause"`. Defaults to the
+            supervisor's `backoff`.
+        slow_after: Exception types from `on_start` that an immediate retry cannot fix, such as a wrong password. After
+            one of these, the supervisor's `backoff` applies instead of the child's.
     """
 
     id: str
@@ -113,24 +139,27 @@ class ChildSpec:
 
     @property
     def kind(self) -> Literal["worker", "supervisor"]:
+        """The kind of child, which is always `worker`."""
         return "worker"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SupervisorSpec:
-    """The policy of a supervisor, and its children. Its time limits are the sums of its children's.
+    """The specification of a supervisor and its children.
 
-    Args:
-        id: unique among the children of its own supervisor.
-        children: in start order; they stop in reverse.
-        strategy: which children are restarted when one fails.
-        intensity: how many restarts are allowed.
-        exceeded: what to do after more restarts than that.
-        backoff: the delays of `exceeded="pause"`.
-        restart: when its own supervisor restarts it.
-        background_restart: By default a restart of this supervisor succeeds only if all its children start, and the
-            siblings after it wait for that. If true, it succeeds at once; the children start in the background, and
-            those that fail are retried. The first start always waits for all children.
+    The supervisor's start and shutdown time limits are derived from those of its children.
+
+    Attributes:
+        id: The supervisor's ID, which must be unique within its parent.
+        children: The children, in start order. They are stopped in reverse order.
+        strategy: Which children are restarted when one fails. Defaults to `one_for_one`.
+        intensity: The restart limit. Defaults to 3 restarts in 5 seconds.
+        exceeded: What to do when the restart limit is exceeded. Defaults to `escalate`.
+        backoff: The restart delays for `exceeded="pause"`.
+        restart: When the parent restarts this supervisor. Defaults to `permanent`.
+        background_restart: By default, a restart of this supervisor succeeds only if all its children start, and later
+            siblings wait until then. If true, the restart succeeds immediately, the children start in the background,
+            and those that fail are retried. The first start always waits for all children.
     """
 
     id: str
@@ -148,19 +177,30 @@ class SupervisorSpec:
 
     @property
     def start_s(self) -> float:
+        """The startup time limit in seconds: the sum of the children's limits, plus grace periods."""
         return 1.0 + sum(child.start_s + CANCEL_GRACE_S for child in self.children)
 
     @property
     def shutdown_s(self) -> float:
+        """The shutdown time limit in seconds: the sum of the children's limits, plus grace periods."""
         return 1.0 + sum(child.shutdown_s + CANCEL_GRACE_S for child in self.children)
 
     @property
     def kind(self) -> Literal["worker", "supervisor"]:
+        """The kind of child, which is always `supervisor`."""
         return "supervisor"
 
 
 def walk(spec: ChildSpec | SupervisorSpec, path: str = "") -> Iterator[tuple[str, ChildSpec | SupervisorSpec]]:
-    """Yield every spec of a tree with its path, parents before children, in start order."""
+    """Iterate over a tree in start order, visiting parents before their children.
+
+    Args:
+        spec: The root of the tree.
+        path: The path of the root's parent, if any.
+
+    Yields:
+        A `(path, spec)` pair for each actor.
+    """
     path = f"{path}/{spec.id}" if path else spec.id
     yield path, spec
     if isinstance(spec, SupervisorSpec):
@@ -169,15 +209,17 @@ def walk(spec: ChildSpec | SupervisorSpec, path: str = "") -> Iterator[tuple[str
 
 
 def validate(spec: ChildSpec | SupervisorSpec, path: str = "") -> None:
-    """Check a whole tree.
+    """Validate every spec in a tree.
+
+    Args:
+        spec: The root of the tree.
+        path: The path of the root's parent, if any.
 
     Raises:
-        SpecError: names the path of the first invalid spec.
+        SpecError: A spec is invalid. The message includes the path of the first invalid spec.
     """
     if not isinstance(spec, (ChildSpec, SupervisorSpec)):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise SpecError(
-            f"start a ChildSpec or a SupervisorSpec, not {spec!r}; ChildSpec(id=..., factory=...) makes one"
-        )
+        raise SpecError(f"expected a ChildSpec or a SupervisorSpec, got {spec!r}; use ChildSpec(id=..., factory=...)")
     for where, each in walk(spec, path):
         problem = _problem(each)
         if problem:
@@ -186,7 +228,7 @@ def validate(spec: ChildSpec | SupervisorSpec, path: str = "") -> None:
 
 def _problem(spec: ChildSpec | SupervisorSpec) -> str | None:
     if not spec.id or "/" in spec.id:
-        return f"a child's id must be a word without '/', got {spec.id!r}"
+        return f"a child's id must not be empty or contain '/', got {spec.id!r}"
     choices: dict[str, Any] = {"restart": Restart, "overflow": Overflow}
     if isinstance(spec, SupervisorSpec):
         choices |= {"strategy": Strategy, "exceeded": Exceeded}
@@ -194,7 +236,7 @@ def _problem(spec: ChildSpec | SupervisorSpec) -> str | None:
         if getattr(spec, name) not in get_args(allowed):
             return f"{name} must be one of {', '.join(get_args(allowed))}, got {getattr(spec, name)!r}"
     if isinstance(spec, SupervisorSpec):
-        children = cast("Any", spec.children)  # callers without a type checker may pass anything
+        children = cast("Any", spec.children)  # Callers without a type checker may pass anything.
         kinds = (ChildSpec, SupervisorSpec)
         if not isinstance(children, tuple) or not all(isinstance(each, kinds) for each in cast("Any", children)):
             return f"children must be a tuple of ChildSpec and SupervisorSpec, got {children!r}"

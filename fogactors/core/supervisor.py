@@ -1,8 +1,8 @@
-"""The supervisor: an actor whose messages are the exits of its children.
+"""The supervisor, an actor that restarts its children when they exit.
 
-After OTP's supervisor.erl: the policy is data that was validated before; the strategy is one branch of one function; a
-restart that fails is retried by a message to itself, so that the supervisor reads its other messages between two tries.
-From suture: one loop, one mailbox, typed events.
+The design follows OTP's supervisor.erl. The policy is data that is validated in advance, and each strategy is one
+branch of a single function. To retry a failed restart, the supervisor sends itself a message, so it can handle other
+messages between attempts. The single loop, single mailbox and typed events come from Go's suture library.
 """
 
 from __future__ import annotations
@@ -39,11 +39,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class StartChild:
-    """A request to add a child and start it. The answer is its ref.
+    """A request to add a child and start it. The reply is the child's ref.
+
+    Attributes:
+        spec: The specification of the new child.
 
     Raises:
-        SpecError: the spec is invalid, or its id is taken.
-        StartFailed: the child did not come up; it is not added.
+        SpecError: The spec is invalid, or its ID is already in use.
+        StartFailed: The child failed to start and was not added.
     """
 
     spec: ChildSpec | SupervisorSpec
@@ -51,13 +54,16 @@ class StartChild:
 
 @dataclass(frozen=True, slots=True)
 class StopChild:
-    """A request to stop a child and keep its spec, for `RestartChild`. The spec of a `temporary` child is deleted.
+    """A request to stop a child but keep its spec, so that `RestartChild` can start it again.
 
-    The failure of a sibling can start the child again, depending on the strategy.
+    The spec of a `temporary` child is deleted. Depending on the strategy, a sibling's failure may restart the child.
+
+    Attributes:
+        id: The ID of the child.
 
     Raises:
-        NoSuchChild: there is no child of this id.
-        ChildStuckError: the child did not end.
+        NoSuchChild: No child has this ID.
+        ChildStuckError: The child did not exit.
     """
 
     id: str
@@ -65,11 +71,14 @@ class StopChild:
 
 @dataclass(frozen=True, slots=True)
 class RestartChild:
-    """A request to start a stopped child. The answer is its ref.
+    """A request to start a stopped child. The reply is the child's ref.
+
+    Attributes:
+        id: The ID of the child.
 
     Raises:
-        ActorError: the child is not stopped, or does not exist.
-        StartFailed: the child did not come up.
+        ActorError: The child is not stopped, or does not exist.
+        StartFailed: The child failed to start.
     """
 
     id: str
@@ -79,8 +88,11 @@ class RestartChild:
 class DeleteChild:
     """A request to delete the spec of a stopped child.
 
+    Attributes:
+        id: The ID of the child.
+
     Raises:
-        ActorError: the child is not stopped, or does not exist.
+        ActorError: The child is not stopped, or does not exist.
     """
 
     id: str
@@ -90,16 +102,16 @@ class DeleteChild:
 class RemoveChild:
     """A request to stop a child and delete its spec in one step.
 
-    Unlike after `StopChild`, nothing starts the child again while it stops. The supervisor does not wait for it, so
-    several children can be removed at the same time.
+    Unlike `StopChild`, this guarantees that the child is not restarted. The supervisor continues to handle messages
+    while the child stops, so several children can be removed concurrently.
 
-    Args:
-        id: the child.
-        spec: remove the child only if it has this very spec.
+    Attributes:
+        id: The ID of the child.
+        spec: If given, the child is removed only if its spec is this same object.
 
     Raises:
-        NoSuchChild: there is no such child.
-        ChildStuckError: the child did not end.
+        NoSuchChild: No child matches.
+        ChildStuckError: The child did not exit.
     """
 
     id: str
@@ -108,7 +120,7 @@ class RemoveChild:
 
 @dataclass(frozen=True, slots=True)
 class WhichChildren:
-    """A request for the children. The answer is a tuple of `ChildInfo` in start order."""
+    """A request to list the children. The reply is a tuple of `ChildInfo` in start order."""
 
 
 State = Literal["stopped", "starting", "running", "restarting", "stopping", "stuck"]
@@ -116,7 +128,15 @@ State = Literal["stopped", "starting", "running", "restarting", "stopping", "stu
 
 @dataclass(frozen=True, slots=True)
 class ChildInfo:
-    """A child as `WhichChildren` shows it."""
+    """The status of a child, as returned by `WhichChildren`.
+
+    Attributes:
+        id: The ID of the child.
+        kind: `worker` or `supervisor`.
+        state: `stopped`, `starting`, `running`, `restarting`, `stopping` or `stuck`.
+        restarts: The number of times the child has been restarted.
+        ref: The child's ref.
+    """
 
     id: str
     kind: Literal["worker", "supervisor"]
@@ -130,20 +150,20 @@ class ChildInfo:
 
 @dataclass(slots=True)
 class _Child:
-    """A child's spec and its present state.
+    """A child's spec and current state.
 
-    `pauses` counts the waits in a row after which it failed again. `is_removed` is set by `RemoveChild`: the spec is
-    deleted when the child has ended, and `removal_asks` are answered then.
+    `pauses` counts the consecutive pauses after which the child failed again. `RemoveChild` sets `is_removed`. When a
+    removed child exits, its spec is deleted and each of the `removal_asks` receives a reply.
     """
 
     spec: ChildSpec | SupervisorSpec
     ref: Ref[Any]
     state: State = "stopped"
     incarnation: Incarnation | None = None
-    restarts: int = -1  # the first start makes it 0
+    restarts: int = -1  # The first start increments this to 0.
     up_since: float | None = None
     pauses: int = 0
-    failed_slowly: bool = False  # its last start failed with one of `slow_after`
+    failed_slowly: bool = False  # Whether the last start failed with an error listed in `slow_after`.
     restart_timer: Timer | None = None
     is_removed: bool = False
     removal_asks: list[Ask] = field(default_factory=list[Ask])
@@ -151,7 +171,7 @@ class _Child:
 
 @dataclass(frozen=True, slots=True)
 class _Exited:
-    """The message that a child has ended."""
+    """A notification that a child has exited."""
 
     incarnation: Incarnation
 
@@ -166,7 +186,7 @@ class _RestartDue:
 
 @dataclass(frozen=True, slots=True)
 class _RemovalStuck:
-    """The message that a removed child was cancelled and did not end."""
+    """A notification that a removed child did not exit after it was cancelled."""
 
     child: _Child
     incarnation: Incarnation
@@ -174,7 +194,11 @@ class _RemovalStuck:
 
 
 class Supervisor(Actor[Any]):
-    """An actor that starts, restarts and stops the children of its `SupervisorSpec`. Not meant to be subclassed."""
+    """An actor that starts, restarts and stops the children in a `SupervisorSpec`. Do not subclass it.
+
+    Args:
+        spec: The supervision policy and the children.
+    """
 
     def __init__(self, spec: SupervisorSpec) -> None:
         self.spec = spec
@@ -199,13 +223,13 @@ class Supervisor(Actor[Any]):
                         started()
                     await self.run()
                 except Exception as error:
-                    failure = error  # raised below: the task group would wrap it in an ExceptionGroup
+                    failure = error  # Raise it below, because the task group would wrap it in an ExceptionGroup.
                 finally:
-                    # The children are shielded. Only this stops them, whatever ended the loop: a stop request, a
-                    # failure, or a cancellation of the whole tree.
+                    # The children are shielded, so they must be stopped explicitly, whether the loop exited because of
+                    # a stop request, a failure or a cancellation of the whole tree.
                     with anyio.CancelScope(shield=True):
                         self.ctx.close_mailbox("stopping")
-                        for child in reversed(tuple(self.children)):  # a copy, because removed children leave the list
+                        for child in reversed(tuple(self.children)):  # Copy the list, since `_stop` may shorten it.
                             await self._stop(child)
         finally:
             del self.ctx.system.supervisors[self.ctx.path]
@@ -229,14 +253,14 @@ class Supervisor(Actor[Any]):
                 case _ if message is STOP:
                     raise StopRequested
                 case _:
-                    pass  # a stray message must not end the tree
+                    pass  # An unexpected message must not crash the tree.
 
     def on_stop_request(self) -> None:
         if self._pending_start is not None:
             self._pending_start.cancel()
 
     def cancel_start(self) -> None:
-        """Stop this supervisor if it is still starting. For a caller that no longer waits for its start."""
+        """Stop this supervisor if it is still starting. Use this when the caller no longer needs it to start."""
         if not self.ctx.ref.is_alive:
             self.ctx.request_stop()
             self.on_stop_request()
@@ -246,7 +270,7 @@ class Supervisor(Actor[Any]):
     async def _handle_exit(self, incarnation: Incarnation) -> None:
         child = next((each for each in self.children if each.incarnation is incarnation), None)
         if child is None or not (child.is_removed or child.state in ("running", "stuck")):
-            return  # `_start` or `_stop` has handled it
+            return  # `_start` or `_stop` has already handled this exit.
         was_stuck = child.state == "stuck"
         failed = incarnation.exit is not None and incarnation.exit.is_failure
         child.state = "stopped"
@@ -260,7 +284,7 @@ class Supervisor(Actor[Any]):
         """Restart a child. After too many restarts, escalate or pause."""
         now = self.ctx.now()
         if child.up_since is not None and now - child.up_since > self.spec.intensity.period_s:
-            child.pauses = 0  # it was up for a whole period, so this is a new problem
+            child.pauses = 0  # The child ran for a full period, so reset its backoff.
         self._restarts, too_many = self.spec.intensity.record(self._restarts, now)
         if not too_many and not child.pauses:
             await self._restart(child)
@@ -274,9 +298,9 @@ class Supervisor(Actor[Any]):
         await self._stop_all(affected)
         for each in affected:
             if each.is_removed:
-                continue  # it has ended and is deleted
+                continue  # The child has exited and was deleted.
             if each.spec.restart == "temporary":
-                self._delete(each)  # it is never restarted, not even with its siblings
+                self._delete(each)  # A temporary child is never restarted, even with its siblings.
             elif not await self._start_or_retry(each):
                 return
 
@@ -299,15 +323,15 @@ class Supervisor(Actor[Any]):
         raise RestartIntensityExceeded(f"{path}: {id_} needed more than {max_restarts} restarts in {period_s:g} s")
 
     async def _pause(self, child: _Child) -> None:
-        """Stop the child and those affected, and restart them later. The others go on."""
-        # The `backoff` of a child that is a supervisor itself is for its own children.
+        """Stop the child and any affected siblings, and schedule their restart. Other children keep running."""
+        # If the child is a supervisor, its `backoff` applies to its own children and not to itself.
         own = child.spec.backoff if isinstance(child.spec, ChildSpec) and not child.failed_slowly else None
         delay_s = (own or self.spec.backoff).delay(child.pauses, self.ctx.system.rng)
         child.pauses += 1
         affected = self._affected(child)
         await self._stop_all(affected)
         for each in affected:
-            each.ref.unbind(f"down; its supervisor tries again in {delay_s:.1f} s")
+            each.ref.unbind(f"down; its supervisor will retry in {delay_s:.1f} s")
         path, now = self.ctx.path, self.ctx.now()
         self.ctx.emit(SupervisorPaused(path=path, at=now, child=child.spec.id, delay_s=delay_s, pauses=child.pauses))
         self._schedule_restart(child, delay_s, after_pause=True)
@@ -315,7 +339,7 @@ class Supervisor(Actor[Any]):
     def _schedule_restart(self, child: _Child, delay_s: float, *, after_pause: bool = False) -> None:
         """Send a `_RestartDue` to this supervisor after `delay_s`.
 
-        A timer sends it even without a delay. The message is read before all requests, so these need a turn first.
+        A timer is used even for a zero delay. The message takes priority over requests and would otherwise starve them.
         """
         child.state = "restarting"
         message = _RestartDue(child, after_pause)
@@ -324,10 +348,10 @@ class Supervisor(Actor[Any]):
         )
 
     async def _start_in_background(self) -> None:
-        """Start the children after this supervisor is up. One that does not come up is retried like any that fails."""
+        """Start the children after this supervisor has started, and retry any that fail."""
         for child in tuple(self.children):
             if not await self._start_or_retry(child) and self.spec.strategy != "one_for_one":
-                return  # the retry starts the children after it, too
+                return  # The retry also starts the remaining children.
 
     async def _start_or_retry(self, child: _Child) -> bool:
         """Start a child. If that fails, schedule a restart and return false."""
@@ -336,7 +360,7 @@ class Supervisor(Actor[Any]):
         except StartFailed as failed:
             error = failed.__cause__ or failed
             slowly = isinstance(child.spec, ChildSpec) and isinstance(error, child.spec.slow_after)
-            if slowly != child.failed_slowly:  # another kind of failure, whose delays begin anew
+            if slowly != child.failed_slowly:  # The kind of failure changed, so reset the backoff.
                 child.failed_slowly, child.pauses = slowly, 0
             path = child.ref.path
             number = self.ctx.system.incarnations.get(path, 0)
@@ -352,12 +376,12 @@ class Supervisor(Actor[Any]):
         return _Child(spec, self.ctx.system.ref(f"{self.ctx.path}/{spec.id}"))
 
     async def _start(self, child: _Child, *, is_restart: bool = False) -> None:
-        """Start a child and wait until it is up.
+        """Start a child and wait until it is running.
 
         Raises:
-            StartFailed: it did not come up; the reason is the cause.
-            ChildStuckError: it did not come up, and did not end when it was cancelled.
-            StopRequested: this supervisor was asked to stop meanwhile.
+            StartFailed: The child failed to start. The original error is chained as the cause.
+            ChildStuckError: The child failed to start and did not exit when it was cancelled.
+            StopRequested: This supervisor was asked to stop while waiting.
         """
         if self.ctx.stop_requested:
             raise StopRequested
@@ -380,10 +404,10 @@ class Supervisor(Actor[Any]):
             await self._stop_all([child])
             if self.ctx.stop_requested:
                 raise StopRequested
-            raise StartFailed(f"{child.ref.path} did not come up within {child.spec.start_s:g} s")
+            raise StartFailed(f"{child.ref.path} did not start within {child.spec.start_s:g} s")
         child.state, child.incarnation = "stopped", None
         exited = incarnation.exit or Exit("killed")
-        raise StartFailed(f"{child.ref.path} did not come up: {exited}") from exited.error
+        raise StartFailed(f"{child.ref.path} did not start: {exited}") from exited.error
 
     def _post_exit(self, incarnation: Incarnation) -> None:
         self.ctx.mailbox.put_system(_Exited(incarnation))
@@ -392,18 +416,18 @@ class Supervisor(Actor[Any]):
         """Stop children in reverse order.
 
         Raises:
-            ChildStuckError: one still runs, so nothing may take its place.
+            ChildStuckError: A child is still running, so it cannot be replaced.
         """
         for child in reversed(children):
             if not await self._stop(child):
                 raise _stuck_error(child)
 
     async def _stop(self, child: _Child) -> bool:
-        """Stop a child. Return false if it still runs after it was cancelled."""
+        """Stop a child. Return `False` if it is still running after it was cancelled."""
         if child.restart_timer is not None:
             child.restart_timer.cancel()
         if child.state == "stuck" and child.incarnation is not None:
-            return child.incarnation.done.is_set()  # it had its time, and a second wait would exceed our own
+            return child.incarnation.done.is_set()  # Waiting again would exceed this supervisor's shutdown limit.
         if child.incarnation is None:
             child.ref.unbind("stopped")
         else:
@@ -441,9 +465,9 @@ class Supervisor(Actor[Any]):
                 return
             reply = await self._handle_request(ask.message)
         except (ActorError, SpecError) as error:
-            ask.fail(error)  # a wrong request is an error of its sender, not of the tree
+            ask.fail(error)  # An invalid request fails the sender, not the tree.
         except BaseException:
-            ask.fail(ActorError(f"{self.ctx.path} was stopped meanwhile"))
+            ask.fail(ActorError(f"{self.ctx.path} was stopped while handling the request"))
             raise
         else:
             ask.reply(reply)
@@ -469,12 +493,12 @@ class Supervisor(Actor[Any]):
                 self._delete(self._stopped_child(id_))
                 return None
             case _:
-                raise ActorError(f"{self.ctx.path} is a supervisor and does not know {type(request).__name__}")
+                raise ActorError(f"{self.ctx.path} is a supervisor and cannot handle {type(request).__name__}")
 
     async def _add(self, spec: ChildSpec | SupervisorSpec) -> Ref[Any]:
         validate(spec, self.ctx.path)
         if any(child.spec.id == spec.id for child in self.children):
-            raise SpecError(f"{self.ctx.path} has a child {spec.id!r} already", code="duplicate")
+            raise SpecError(f"{self.ctx.path} already has a child {spec.id!r}", code="duplicate")
         child = self._new_child(spec)
         self.children.append(child)
         try:
@@ -485,13 +509,13 @@ class Supervisor(Actor[Any]):
         return child.ref
 
     async def _remove(self, ask: Ask, request: RemoveChild) -> None:
-        """Begin to remove a child. `_delete` answers the ask."""
+        """Start removing a child. `_delete` replies to the ask once the child has exited."""
         child = self._child(request.id)
         if request.spec is not None and child.spec is not request.spec:
-            raise NoSuchChild(f"{child.ref.path} is another child of that id")
+            raise NoSuchChild(f"{child.ref.path} exists but has a different spec")
         child.removal_asks.append(ask)
         if child.is_removed and child.state == "stopping":
-            return  # an earlier request has begun it
+            return  # An earlier request already started the removal.
         child.is_removed = True
         if child.incarnation is None:
             await self._stop(child)
@@ -502,7 +526,7 @@ class Supervisor(Actor[Any]):
             self._tasks.start_soon(self._stop_removed, child, child.incarnation, name=f"{child.ref.path} removed")
 
     async def _stop_removed(self, child: _Child, incarnation: Incarnation) -> None:
-        """Stop a removed child in a task of its own. The supervisor's loop learns of the end as of any exit."""
+        """Stop a removed child in a separate task. The supervisor receives the usual exit notification."""
         started_at = self.ctx.now()
         if not await incarnation.stop():
             self.ctx.mailbox.put_system(_RemovalStuck(child, incarnation, self.ctx.now() - started_at))
@@ -512,7 +536,7 @@ class Supervisor(Actor[Any]):
             if child.spec.id == id_:
                 return child
         known = ", ".join(child.spec.id for child in self.children) or "none"
-        raise NoSuchChild(f"{self.ctx.path} has no child {id_!r}; it has: {known}")
+        raise NoSuchChild(f"{self.ctx.path} has no child {id_!r}; its children are: {known}")
 
     def _stopped_child(self, id_: str) -> _Child:
         child = self._child(id_)
@@ -531,11 +555,11 @@ class Supervisor(Actor[Any]):
 def next_incarnation(
     spec: ChildSpec | SupervisorSpec, ref: Ref[Any], system: ActorSystem, *, is_restart: bool = False
 ) -> Incarnation:
-    """Make the next incarnation of a place in the tree: a worker's or a supervisor's."""
+    """Create the next incarnation of the worker or supervisor at a ref's path."""
     number = system.incarnations[ref.path] = system.incarnations.get(ref.path, 0) + 1
     factory = spec.factory if isinstance(spec, ChildSpec) else partial(Supervisor, spec)
     return Incarnation(spec, factory, ref, number, system, is_restart=is_restart)
 
 
 def _stuck_error(child: _Child) -> ChildStuckError:
-    return ChildStuckError(f"{child.ref.path} was cancelled and did not end; end its process")
+    return ChildStuckError(f"{child.ref.path} did not exit after it was cancelled; terminate its process")

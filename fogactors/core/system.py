@@ -1,4 +1,4 @@
-"""The actor system: the roots of the tree, and what all actors share (clock, timers, events, randomness, refs)."""
+"""The actor system, which owns the root actors and the shared clock, timers, events, random generator and refs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ActorNode:
-    """One actor in a snapshot of the live tree. `queued`: unread messages in its mailbox."""
+    """An actor in a snapshot of the supervision tree.
+
+    Attributes:
+        id: The actor's ID.
+        path: The actor's path in the tree.
+        kind: `worker` or `supervisor`.
+        state: The lifecycle state, such as `starting` or `running`.
+        restarts: The number of times the actor has been restarted.
+        queued: The number of unread messages in its mailbox.
+        children: The actor's children, in start order.
+    """
 
     id: str
     path: str
@@ -39,23 +49,28 @@ class ActorNode:
 
 
 class ActorSystem:
-    """A place for trees of actors: `async with ActorSystem() as system: root = await system.start(spec)`.
+    """The runtime for one or more supervision trees.
 
-    Leaving the `async with` stops the roots in reverse order of their start; another task than the one that entered may
-    leave. When a root fails, the task that entered is cancelled, and the root's error is raised on leaving.
+    Use it as an async context manager::
+
+        async with ActorSystem() as system:
+            root = await system.start(spec)
+
+    Exiting the block stops the roots in reverse start order. The block may be exited from a different task than the one
+    that entered it. If a root fails, the task that entered the block is cancelled, and the error is raised on exit.
 
     Args:
-        events: receives the events of all actors; by default a new `Events`.
-        rng: decides jitter. Pass a seeded one to repeat a run.
+        events: The dispatcher that receives the events of all actors. Defaults to a new `Events`.
+        rng: The random number generator for jitter. Pass a seeded generator to make a run reproducible.
     """
 
     def __init__(self, *, events: Events | None = None, rng: random.Random | None = None) -> None:
         self.events = events or Events()
         self.rng = rng or random.Random()  # noqa: S311 - jitter, not secrets
         self.incarnations: dict[str, int] = {}
-        """By path, the number of the last incarnation."""
+        """The latest incarnation number for each path."""
         self.supervisors: dict[str, Supervisor] = {}
-        """By path, the supervisors that are starting or running."""
+        """The starting and running supervisors, keyed by path."""
         self._refs: WeakValueDictionary[str, Ref[Any]] = WeakValueDictionary()
         self._roots: list[Incarnation] = []
         self._failure: BaseException | None = None
@@ -64,7 +79,7 @@ class ActorSystem:
 
     async def __aenter__(self) -> ActorSystem:
         try:
-            self.clock = asyncio.get_running_loop().time  # the same as anyio.current_time, but faster
+            self.clock = asyncio.get_running_loop().time  # Equivalent to anyio.current_time, but faster.
         except RuntimeError:
             self.clock = anyio.current_time
         self.new_waiter = waiter_factory()
@@ -80,7 +95,7 @@ class ActorSystem:
     ) -> bool | None:
         try:
             with anyio.CancelScope(shield=True):
-                for root in reversed(tuple(self._roots)):  # a copy, because roots that end leave the list
+                for root in reversed(tuple(self._roots)):  # Iterate over a copy, since exiting roots are removed.
                     await self._stop(root)
         finally:
             self._timers_scope.cancel()
@@ -88,22 +103,28 @@ class ActorSystem:
         if self._failure is not None:
             if exc is None or swallowed:
                 raise self._failure
-            exc.add_note(f"meanwhile the actor system failed: {self._failure}")
+            exc.add_note(f"the actor system also failed: {self._failure}")
         return swallowed
 
     async def start(self, spec: ChildSpec | SupervisorSpec) -> Ref[Any]:
-        """Validate and start a tree. Return its root's ref when all of it is up.
+        """Validate and start a tree, and wait until all its actors are running.
+
+        Args:
+            spec: The root of the tree.
+
+        Returns:
+            The ref of the root actor.
 
         Raises:
-            SpecError: the tree is invalid; nothing was started.
-            StartFailed: an actor did not come up; all others are stopped again.
+            SpecError: The tree is invalid. Nothing was started.
+            StartFailed: An actor failed to start. The actors that had already started are stopped.
         """
         validate(spec)
         if self._failure is not None:
             raise StartFailed(f"{spec.id}: the actor system has failed: {self._failure}") from self._failure
         ref = self.ref(spec.id)
-        if any(root.ref is ref for root in self._roots):  # including one that is starting, stopping or stuck
-            raise StartFailed(f"{spec.id} is running already", code="duplicate")
+        if any(root.ref is ref for root in self._roots):  # This includes roots that are starting, stopping or stuck.
+            raise StartFailed(f"{spec.id} is already running", code="duplicate")
         root = next_incarnation(spec, ref, self)
         self._roots.append(root)
         self._tasks.start_soon(root.run, self._on_root_exit, name=spec.id)
@@ -112,30 +133,37 @@ class ActorSystem:
                 await root.start_finished.wait()
         except anyio.get_cancelled_exc_class():
             with anyio.CancelScope(shield=True):
-                await self._stop(root)  # it is a task of the system, so our caller's cancellation does not end it
+                await self._stop(root)  # The root runs in the system's task group, so it is not cancelled with us.
             raise
         if root.is_up:
             return ref
         if not root.done.is_set():
             await self._stop(root)
-            raise StartFailed(f"{spec.id} did not come up within {spec.start_s:g} s")
+            raise StartFailed(f"{spec.id} did not start within {spec.start_s:g} s")
         error = (root.exit or Exit("killed")).error
         if isinstance(error, StartFailed):
-            raise error  # a child's, which names the actor that did not come up
-        raise StartFailed(f"{spec.id} did not come up: {root.exit}") from error
+            raise error  # This error already names the child that failed to start.
+        raise StartFailed(f"{spec.id} did not start: {root.exit}") from error
 
     async def run(self, spec: ChildSpec | SupervisorSpec) -> None:
-        """Start a tree and wait for its end. SIGTERM and Ctrl-C stop it in reverse order; then this returns.
+        """Start a tree and wait until it exits.
 
-        A second signal ends the process at once. If the program has signal handlers of its own, or the event loop does
-        not run in the main thread, cancel this call instead: leaving the `async with` stops the tree, too. Raises the
-        errors of `start`.
+        SIGTERM or Ctrl-C stops the tree in reverse order, after which this method returns. A second signal terminates
+        the process immediately. If the application installs its own signal handlers, or the event loop does not run in
+        the main thread, cancel this call instead. Exiting the `async with` block then stops the tree.
+
+        Args:
+            spec: The root of the tree.
+
+        Raises:
+            SpecError: The tree is invalid.
+            StartFailed: An actor failed to start.
         """
         with stop_signal() as stopped:
             ref = await self.start(spec)
             root = next((each for each in self._roots if each.ref is ref), None)
             if root is None:
-                return  # it has ended already
+                return  # The root has already exited.
 
             async def stop() -> None:
                 await stopped.wait()
@@ -147,7 +175,14 @@ class ActorSystem:
                 tasks.cancel_scope.cancel()
 
     async def stop(self, ref: Ref[Any]) -> None:
-        """Stop a root that `start` returned, and wait for its end, at most as long as its `shutdown_s` allows."""
+        """Stop a tree and wait for it to exit. The root is cancelled if it exceeds its `shutdown_s`.
+
+        Args:
+            ref: A root ref returned by `start`.
+
+        Raises:
+            ActorDead: `ref` is not a running root of this system.
+        """
         for root in self._roots:
             if root.ref is ref:
                 await self._stop(root)
@@ -155,14 +190,25 @@ class ActorSystem:
         raise ActorDead(f"{ref.path} is not a root of this system")
 
     def ref(self, path: str) -> Ref[Any]:
-        """Return the address of a place in the tree. There need not be an actor yet."""
+        """Look up an actor by its path.
+
+        Args:
+            path: The actor's path in the tree, such as `root/executor`.
+
+        Returns:
+            The ref for that path, even if the actor does not exist yet.
+        """
         ref = self._refs.get(path)
         if ref is None:
             ref = self._refs[path] = Ref(path, self.timers, self.new_waiter)
         return ref
 
     def tree(self) -> tuple[ActorNode, ...]:
-        """Return a snapshot of the live tree: its roots, with all actors below them."""
+        """Take a snapshot of the running trees.
+
+        Returns:
+            One node for each root, containing all its descendants.
+        """
         roots: list[ActorNode] = []
         for root in self._roots:
             state = "running" if root.is_up and not root.done.is_set() else "starting"
@@ -176,7 +222,7 @@ class ActorSystem:
         return ActorNode(info.id, path, info.kind, info.state, info.restarts, info.ref.queued, children)
 
     async def _run_timers(self) -> None:
-        with self._timers_scope:  # shielded, because asks must still time out while a cancelled tree stops
+        with self._timers_scope:  # Shielded, because asks must still time out while a cancelled tree stops.
             await self.timers.run()
 
     async def _stop(self, root: Incarnation) -> None:
@@ -189,6 +235,6 @@ class ActorSystem:
         if not root.is_up or root.exit is None or not root.exit.is_failure:
             return
         if root.exit.error is None and root.context.stop_requested:
-            return  # `_stop` killed it because it took too long, which is no failure of the system
+            return  # `_stop` killed the root after its shutdown timeout, which is not a system failure.
         self._failure = root.exit.error or ActorDead(f"{root.ref.path} was killed")
         self._tasks.cancel_scope.cancel()

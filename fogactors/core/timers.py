@@ -1,10 +1,11 @@
-"""Timers, the timeouts of asks, and the one-shot waits that they end: one heap of deadlines for all of them.
+"""Timers, ask timeouts and one-shot waiters, all driven by a single heap of deadlines.
 
-A cancel scope per ask costs more than the ask. Timeouts are therefore kept in buckets of 10 ms with one heap entry
-each: an ask is added to and removed from a set. Its timeout is never early and at most one bucket late.
+A cancel scope would cost more than the ask itself. Timeouts are therefore grouped into 10 ms buckets with one heap
+entry each, so an ask only needs to be added to and removed from a set. A timeout never fires early, and fires at most
+one bucket late.
 
-A cancelled timer stays in the heap until it is due, or until half of the heap is dead entries: then all of them are
-removed, so that a million cancelled timers of an hour do not take memory for an hour.
+A cancelled timer stays in the heap until it is due or until the heap has doubled in size, at which point all cancelled
+entries are removed. This prevents large numbers of cancelled long timers from accumulating in memory.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from typing import Any, Final, Protocol
 import anyio
 
 TIMED_OUT: Final = object()
-"""The result of a waiter that ran out of time."""
+"""The result of a waiter that timed out."""
 
 _BUCKETS_PER_S: Final = 100
 _MIN_SWEEP_SIZE: Final = 1024
-"""Heap entries below which removing the dead ones is not worth the time."""
+"""The minimum heap size at which cancelled entries are removed."""
 
 
 class Waiter(Protocol):
     """A result that one task awaits and another sets, at most once.
 
-    It carries results, never exceptions: asyncio complains about a future whose exception nobody fetches. `done` is
-    also true once the waiting task was cancelled.
+    A waiter carries only results, because asyncio logs an error for a future whose exception is never retrieved.
+    `done` also returns true once the waiting task has been cancelled.
     """
 
     def done(self) -> bool: ...
@@ -58,7 +59,7 @@ class PortableWaiter:
         try:
             yield from self._event.wait().__await__()
         except BaseException:
-            self._event.set()  # a cancelled future is done, too
+            self._event.set()  # Like a future, a cancelled waiter counts as done.
             raise
         return self._result
 
@@ -76,7 +77,7 @@ def waiter_factory() -> Callable[[], Waiter]:
 
 
 class Timer:
-    """A scheduled call. `cancel` may be called more than once."""
+    """A handle to a scheduled call, as returned by `ActorContext.send_after` and `ActorContext.send_every`."""
 
     __slots__ = ("_armed", "_call")
 
@@ -86,24 +87,30 @@ class Timer:
 
     @property
     def pending(self) -> bool:
-        """Return whether the call is still to come."""
+        """Whether the call is still scheduled."""
         return self._armed and self._call is not None
 
     @property
     def is_needed(self) -> bool:
-        """Return whether the heap must keep the entry until it is due."""
+        """Whether the heap must keep the entry until it is due."""
         return self.pending
 
     def cancel(self) -> None:
+        """Cancel the call. Cancelling a timer more than once has no effect."""
         self._call = None
 
     def fire(self) -> None:
+        """Run the call if it is pending. For internal use."""
         if self.pending and self._call is not None:
             self._armed = False
             self._call()
 
     def rearm(self) -> bool:
-        """Make a timer that has fired pending again. Return false if it was cancelled."""
+        """Mark a fired timer as pending again. For internal use.
+
+        Returns:
+            `False` if the timer was cancelled.
+        """
         self._armed = self._call is not None
         return self._armed
 
@@ -123,10 +130,10 @@ class _Bucket(Timer):
 
 
 class Timers:
-    """The deadlines of an actor system or an embedded broker, which runs `run`.
+    """The timer heap of an actor system or embedded broker. The owner must call `run` to fire the timers.
 
     Args:
-        clock: returns seconds, never going backwards.
+        clock: A monotonic clock that returns seconds.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -138,7 +145,7 @@ class Timers:
         self._wake = anyio.Event()
 
     def call_at(self, when: float, call: Callable[[], None]) -> Timer:
-        """Call a plain function, which must not raise, at `when` on the clock."""
+        """Schedule a synchronous function for the clock time `when`. The function must not raise."""
         timer = Timer(call)
         self._push(when, timer)
         return timer
@@ -155,7 +162,7 @@ class Timers:
             The bucket's number, for `forget`.
         """
         if not math.isfinite(when):
-            raise ValueError("a timeout must be a finite number of seconds: every wait is bounded")
+            raise ValueError("the timeout must be a finite number of seconds")
         number = int(when * _BUCKETS_PER_S) + 1
         bucket = self._buckets.get(number)
         if bucket is None:
@@ -167,15 +174,15 @@ class Timers:
         return number
 
     def forget(self, bucket: int, waiter: Waiter) -> None:
-        """Remove the timeout of a waiter that has its answer."""
+        """Remove the timeout of a waiter that no longer needs it."""
         found = self._buckets.get(bucket)
         if found is not None:
             found.waiters.discard(waiter)
 
     async def run(self) -> None:
-        """Fire due timers until this is cancelled."""
+        """Fire due timers until cancelled."""
         while True:
-            now = self.clock()  # read once: a timer that re-arms itself quickly must not keep this loop busy
+            now = self.clock()  # Read the clock once, so that a fast periodic timer cannot keep this loop busy.
             while self._heap and self._heap[0][0] <= now:
                 heapq.heappop(self._heap)[2].fire()
             self._wake = anyio.Event()
@@ -183,7 +190,7 @@ class Timers:
                 await self._wake.wait()
 
     def wake(self) -> None:
-        """Check for due timers now, because the clock was moved."""
+        """Check for due timers immediately. Call this after advancing the clock."""
         self._wake.set()
 
     def _push(self, when: float, timer: Timer) -> None:
@@ -194,7 +201,7 @@ class Timers:
             self._wake.set()
 
     def _sweep(self) -> None:
-        """Remove dead entries. The heap has at least doubled since the last time, so the cost per entry is constant."""
+        """Remove cancelled entries. The heap doubles between sweeps, so the amortized cost per entry is constant."""
         self._heap = [entry for entry in self._heap if entry[2].is_needed]
         heapq.heapify(self._heap)
         self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket.waiters}

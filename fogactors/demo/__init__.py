@@ -1,4 +1,4 @@
-"""The job of `fogactors demo`: every file below a folder, through three resource tiers.
+"""The job that `fogactors demo` runs. It processes every file in a directory tree, using three resource tiers.
 
 Nothing is re-exported here, because worker processes import only `work`.
 """

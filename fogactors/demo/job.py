@@ -1,4 +1,4 @@
-"""Find the files, submit three tasks for each, and keep a ledger of what is expected and what came back."""
+"""Find the files, submit up to three tasks for each, and keep a ledger of the expected tasks and their results."""
 
 from __future__ import annotations
 
@@ -38,21 +38,21 @@ _SMALL: Final = 4 * 1024
 _LARGE: Final = 32 * 1024
 _TOP: Final = 5
 _RATIO_FROM: Final = 1024
-"""Bytes from which files are compared by their compression: in smaller ones the codec's header dominates."""
+"""The minimum size in bytes for ranking a file by compression ratio. In smaller files, the codec's header dominates."""
 _IN_FLIGHT: Final = 256
-"""Submitted tasks without a result: enough to use priorities, and far fewer than a queue holds."""
+"""The maximum number of unfinished tasks. It is high enough for priorities to matter, and far below a queue's limit."""
 _RETRY_S: Final = 0.5
-"""The time between two attempts to submit while the broker is unavailable or a queue is full."""
+"""Seconds between attempts to submit a task while the broker is unavailable or a queue is full."""
 RESULT_TIMEOUT_S: Final = 3600.0
-"""Seconds without a result after which a task counts as lost: longer than all attempts may take."""
+"""Seconds to wait for a result before the task is considered lost. This exceeds the duration of all its attempts."""
 
 
-# -- the files
+# -- Files
 
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """A file with its absolute path, and its size in bytes when the folder was read."""
+    """A file's absolute path, and its size in bytes at the time of the scan."""
 
     path: str
     size: int
@@ -64,14 +64,18 @@ class File:
 
     @property
     def priority(self) -> Priority:
-        """Small files come first, so that quick results do not wait for slow ones."""
+        """The priority of this file's tasks. Small files run first, so that fast tasks do not wait for slow ones."""
         return "high" if self.size < _SMALL else "low" if self.size >= _LARGE else "normal"
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The files below a folder. `left_out` counts links, sockets and the like; `unreadable` has an error for each
-    folder that cannot be listed."""
+    """The files found in a directory tree.
+
+    Attributes:
+        left_out: The number of skipped entries, such as symbolic links and sockets.
+        unreadable: An error message for each directory that could not be listed.
+    """
 
     root: Path
     files: tuple[File, ...]
@@ -83,14 +87,13 @@ class Found:
 
 
 def scan(path: Path | None, *, limit: int | None = None, leave_out: Collection[Path] = ()) -> Found:
-    """Return the regular files below `path`, at most `limit`. Links are not followed, and caches of byte code are left
-    out.
+    """Return up to `limit` regular files under `path`, skipping symbolic links and bytecode caches.
 
     Args:
-        path: None: Python's standard library, without installed packages.
+        path: The directory to scan. `None` selects Python's standard library, excluding installed packages.
 
     Raises:
-        ConfigError: The path is no folder, cannot be read or has no files.
+        ConfigError: The path is not a directory, cannot be read, or contains no files.
     """
     root = Path(sysconfig.get_path("stdlib")) if path is None else path
     skip = {"__pycache__"} if path is not None else {"__pycache__", "site-packages", "dist-packages"}
@@ -98,10 +101,10 @@ def scan(path: Path | None, *, limit: int | None = None, leave_out: Collection[P
         root = root.resolve(strict=True)
         next(root.iterdir(), None)
     except NotADirectoryError:
-        raise ConfigError(f"{path_text(root)} is not a folder; name one that holds files") from None
+        raise ConfigError(f"{path_text(root)} is not a directory; specify a directory that contains files") from None
     except (OSError, RuntimeError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise ConfigError(f"{path_text(root)} cannot be read: {reason}") from error
+        raise ConfigError(f"cannot read {path_text(root)}: {reason}") from error
     files: list[File] = []
     unreadable: list[str] = []
     left_out = 0
@@ -114,7 +117,7 @@ def scan(path: Path | None, *, limit: int | None = None, leave_out: Collection[P
         left_out += sum(os.path.islink(os.path.join(folder, each)) for each in folders)  # noqa: PTH114, PTH118
         folders[:] = sorted(each for each in folders if each not in skip)
         for name in sorted(names):
-            file = os.path.join(folder, name)  # noqa: PTH118 - a Path for each of a million files takes a second
+            file = os.path.join(folder, name)  # noqa: PTH118 - Creating a million Path objects takes a second.
             size = _regular_size(file)
             if size is None or file in without:
                 left_out += 1
@@ -124,30 +127,34 @@ def scan(path: Path | None, *, limit: int | None = None, leave_out: Collection[P
                 return Found(root, tuple(files), left_out, tuple(unreadable))
     if not files:
         reason = f" (not readable: {unreadable[0]})" if unreadable else ""
-        raise ConfigError(f"{path_text(root)} holds no regular file{reason}")
+        raise ConfigError(f"{path_text(root)} contains no regular files{reason}")
     return Found(root, tuple(files), left_out, tuple(unreadable))
 
 
 def _regular_size(path: str) -> int | None:
-    """Return a file's size; None: it is not a regular file."""
+    """Return a file's size in bytes, or `None` if it is not a regular file."""
     try:
         status = os.lstat(path)
     except OSError:
-        return 0  # its tasks will report the error
+        return 0  # The file's tasks will report the error.
     return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
 def path_text(path: str | Path) -> str:
-    """Return a path as text that can be encoded: bytes that are not UTF-8 become `\\xff`."""
+    """Return a path as encodable text. Bytes that are not valid UTF-8 are escaped, as in `\\xff`."""
     return os.fsencode(path).decode("utf-8", "backslashreplace")
 
 
-# -- the ledger
+# -- Ledger
 
 
 class Row(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The outcome of one task; a line of `--out`. `wait_s` is from submit to start, `run_s` the last attempt. Tasks
-    that never started have neither."""
+    """The outcome of one task, which is written as one line of the `--out` file.
+
+    Attributes:
+        wait_s: Seconds from submission to start, or `None` if the task never started.
+        run_s: The duration of the last attempt in seconds, or `None` if the task never started.
+    """
 
     path: str
     kind: Kind
@@ -163,7 +170,7 @@ class Row(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 @dataclass(slots=True)
 class Group:
-    """The figures of one tier and priority. `wait` and `run` hold each task's durations in seconds."""
+    """The statistics for one tier and priority. `wait` and `run` hold each task's durations in seconds."""
 
     count: int = 0
     failed: int = 0
@@ -185,7 +192,7 @@ class Ledger:
     """The expected tasks and their results.
 
     Args:
-        found: The files. They alone determine the expected count, so a lost task cannot lower it.
+        found: The files. The expected task count depends only on these, so a lost task cannot lower it.
         tiers: Tier names from smallest to largest. The three kinds of tasks use the first, middle and last.
     """
 
@@ -198,11 +205,11 @@ class Ledger:
         self.failed = 0
         self.groups = {(tier, priority): Group() for tier in tiers for priority in PRIORITIES}
         self.failures: list[Row] = []
-        """The first few."""
+        """The first few tasks that failed."""
         self.largest: list[tuple[int, str, str]] = []
-        """A heap of size, path and SHA-256."""
+        """A heap of the largest files, as `(size, path, SHA-256)`."""
         self.densest: list[tuple[float, str, Compression]] = []
-        """A heap of the best ratio, the path and all figures."""
+        """A heap of the most compressible files, as `(best ratio, path, result)`."""
         self.source = _Source()
         self.unparsable: list[tuple[str, str]] = []
         """The path and error message for each of the first few unparsable source files."""
@@ -255,15 +262,15 @@ def _keep(heap: list[Any], entry: tuple[float, str, object]) -> None:
         heapq.heappop(heap)
 
 
-# -- the run
+# -- Running the job
 
 
 class JobRun:
-    """Submits the tasks that a ledger expects, a bounded number at a time, and enters their results.
+    """A run of the job, which submits the ledger's tasks with bounded concurrency and records their results.
 
     Args:
         on_row: Called with each new row of the ledger.
-        result_timeout_s: Seconds without a result after which a task counts as lost.
+        result_timeout_s: Seconds to wait for a result before the task is considered lost.
     """
 
     def __init__(self, ledger: Ledger, on_row: Callable[[Row], None], result_timeout_s: float) -> None:
@@ -279,8 +286,11 @@ class JobRun:
         self._stopping = False
 
     async def run(self, submitter: Submitter, stop: anyio.Event, *, grace_s: float) -> None:
-        """Run until each task has its result. After `stop` nothing more is submitted, and submitted tasks have
-        `grace_s` seconds to finish. Raises what `Submitter.submit` raises."""
+        """Run until every task has a result.
+
+        Once `stop` is set, no more tasks are submitted, and those already submitted have `grace_s` seconds to finish.
+        Errors from `Submitter.submit` are propagated.
+        """
 
         async def grace_period() -> None:
             await stop.wait()
@@ -292,7 +302,7 @@ class JobRun:
                 workers.start_soon(self._work, submitter)
 
     async def _work(self, submitter: Submitter) -> None:
-        for file, kind in self._jobs:  # one iterator for all workers: each takes the next job
+        for file, kind in self._jobs:  # All workers share one iterator, so each job is taken once.
             if self._stopping:
                 return
             await self._do(file, kind, submitter)
@@ -313,7 +323,7 @@ class JobRun:
             if handle is None:
                 return
             result = await handle.outcome(self._result_timeout_s)
-        except TaskArgumentError as error:  # JSON cannot hold a name that is not UTF-8
+        except TaskArgumentError as error:  # JSON cannot represent a file name that is not valid UTF-8.
             row = replace(row, error=ErrorInfo(type=type(error).__name__, message=str(error)))
         except ResultTimeout:
             return  # The ledger counts the task as missing.
@@ -326,15 +336,17 @@ class JobRun:
                 wait_s=_seconds(result.created, result.started),
                 run_s=_seconds(result.started, result.finished),
                 value=result.value,
-                error=error,  # without the traceback
+                error=error,  # The traceback is omitted.
             )
             value = task.decode_result(result.value) if result.value is not None else None
         self._ledger.record(row, value)
         self._on_row(row)
 
     async def _submit(self, submitter: Submitter, task: TaskDef[..., Any], path: str) -> Handle[Any] | None:
-        """Submit until the broker has the task, always with the same id, so that it counts once. Returns None after a
-        stop."""
+        """Submit a task, retrying until the broker accepts it. Return `None` if the run is stopped first.
+
+        Retries reuse the task ID, so the task is counted only once.
+        """
         try:
             return await submitter.submit(task, path=path)
         except (BusUnavailable, QueueFull) as error:

@@ -1,4 +1,4 @@
-"""The demo's progress: a bar per tier on a terminal, and periodic lines elsewhere."""
+"""The demo's progress display: one bar per tier on a terminal, and periodic status lines otherwise."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ LINE_INTERVAL_S: Final = 5.0
 
 
 class JobProgress(Progress):
-    """The progress of a ledger. While the bars are displayed, text written to `sys.stderr` appears above them.
+    """A progress display for a ledger. While the bars are visible, text written to `sys.stderr` appears above them.
 
     Args:
         ledger: The source of the counts.
-        console: The output.
-        plain: Print lines even on a terminal.
+        console: The console to write to.
+        plain: Whether to print status lines instead of bars, even on a terminal.
     """
 
     def __init__(self, ledger: Ledger, console: Console, *, plain: bool = False) -> None:

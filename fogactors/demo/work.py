@@ -1,6 +1,7 @@
-"""The demo's three tasks for each file, from light to heavy. Worker processes import this module, so it imports little.
+"""The three tasks that the demo runs on files, from lightest to heaviest.
 
-Files are read in pieces, so memory does not depend on their size.
+Worker processes import this module, so it has few imports. Files are read in chunks, so memory usage does not depend on
+file size.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from msgspec import Struct
 from fogactors.tasks.task import task
 
 CHUNK_BYTES: Final = 1024 * 1024
-"""Bytes."""
+"""The number of bytes to read at a time."""
 
 LAYOUT: Final = frozenset(
     (
@@ -30,18 +31,18 @@ LAYOUT: Final = frozenset(
         tokenize.ENDMARKER,
     )
 )
-"""Tokens that a line without code may have."""
+"""Token types that do not count as code."""
 
 
 class Digest(Struct, frozen=True):
-    """The hash and the size in bytes."""
+    """A file's SHA-256 hash and its size in bytes."""
 
     sha256: str
     size: int
 
 
 class Compression(Struct, frozen=True):
-    """The size before and after compression, in bytes. A ratio is before / after, and 1 for an empty file."""
+    """A file's original and compressed sizes in bytes. Each ratio is original / compressed, or 1 for an empty file."""
 
     size: int
     zlib: int
@@ -51,7 +52,7 @@ class Compression(Struct, frozen=True):
 
 
 class Tokens(Struct, frozen=True, tag="tokens"):
-    """Counts of Python source. `code_lines` have more than a comment."""
+    """Line and token counts for a Python source file. `code_lines` excludes blank lines and comment-only lines."""
 
     lines: int
     code_lines: int
@@ -69,14 +70,14 @@ class Unparsable(Struct, frozen=True, tag="unparsable"):
 
 @task(name="demo.digest", tier="light")
 def digest(path: Path) -> Digest:
-    """Hash the file, in a thread: hashing releases the GIL."""
+    """Hash a file. This runs in a thread, because hashing releases the GIL."""
     with path.open("rb") as file:
         return Digest(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())
 
 
 @task(name="demo.compression", tier="medium")
 def compression(path: Path) -> Compression:
-    """Compress the file with two codecs, in a thread: compressing releases the GIL."""
+    """Compress a file with two codecs. This runs in a thread, because compression releases the GIL."""
     deflate, burrows_wheeler = zlib.compressobj(), bz2.BZ2Compressor()
     size = by_zlib = by_bz2 = 0
     with path.open("rb") as file:
@@ -119,7 +120,7 @@ def _count_tokens(path: Path) -> Tokens:
             if token.type not in LAYOUT:
                 code.add(last)
     return Tokens(
-        lines=last - 1,  # the end marker is on a line of its own
+        lines=last - 1,  # The end marker is on a separate line.
         code_lines=len(code),
         comments=kinds[tokenize.COMMENT],
         names=kinds[tokenize.NAME],

@@ -11,7 +11,15 @@ from uuid import uuid4
 
 
 class TaskStatus(Enum):
-    """The status of a task. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task."""
+    """The status of a task. Handlers always see `PROCESSING`; use `Handle.status` to follow a submitted task.
+
+    Attributes:
+        PENDING: The task has not started.
+        PROCESSING: A handler is running the task.
+        COMPLETED: The task succeeded.
+        FAILED: The task failed permanently.
+        RETRYING: The task is waiting for a retry.
+    """
 
     PENDING = "pending"
     PROCESSING = "processing"
@@ -28,10 +36,10 @@ class CompatTask:
         task_type: The name under which the handler is registered.
         data: The submitted data.
         task_id: The ID that `submit` returned.
-        priority: 0 to 10; higher priorities start first.
+        priority: The priority, from 0 to 10. Tasks with a higher priority start first.
         max_retries: The maximum number of retries.
         retry_count: The number of failed attempts so far.
-        timeout_seconds: The time limit per attempt, if the submitter set one.
+        timeout_seconds: The time limit for each attempt in seconds, if the submitter set one.
         created_at: The time of submission, as a Unix timestamp.
         status: See `TaskStatus`.
     """
@@ -53,6 +61,12 @@ class CompatTask:
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> CompatTask:
         """Create a task from the output of `to_dict`, ignoring unknown keys.
+
+        Args:
+            data: The task's attributes by name.
+
+        Returns:
+            The task.
 
         Raises:
             TypeError: `task_type` or `data` is missing.

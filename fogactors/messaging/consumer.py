@@ -1,4 +1,4 @@
-"""An actor that works on several messages at the same time: the lower half of subscriptions and servers."""
+"""The base actor for event subscriptions and RPC servers, which handles several messages concurrently."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
 
 class ConcurrentConsumer(ConsumerActor):
-    """A consumer whose messages are worked on at the same time.
+    """A consumer that handles messages concurrently, each in a separate job.
 
-    When it is stopped it takes no more messages, and its jobs may finish within `drain_s`. It does not wait for them
-    without a connection, as the broker delivers their messages again.
+    When it is stopped, it stops consuming and gives running jobs `drain_s` seconds to finish. If the connection is
+    lost, it does not wait for the jobs, because the broker redelivers their messages.
 
     Attributes:
-        pool: runs synchronous handlers.
-        is_stopping: whether the actor is ending; what has not begun then is left to the broker.
+        pool: The thread pool for synchronous handlers.
+        is_stopping: Whether the actor is stopping. Messages that have not started are then left for redelivery.
     """
 
     def __init__(self, bus: Bus, drain_s: float) -> None:
@@ -45,10 +45,10 @@ class ConcurrentConsumer(ConsumerActor):
         self._waiting: set[anyio.CancelScope] = set()
 
     async def monitor(self) -> None:
-        """Override with what runs beside the mailbox until the actor ends."""
+        """Run background work until the actor stops. Subclasses may override this method."""
 
     def start_job(self, job: Callable[..., Coroutine[Any, Any, None]], *args: object) -> None:
-        """Run a job beside the mailbox; a stop waits for it."""
+        """Start a background job. The actor waits for its jobs when it stops."""
         self._jobs.start(job(*args), f"{self.ctx.path} job")
 
     async def call_handler(self, call: Callable[[], Any], slot: ThreadSlot | None, seconds: float) -> Any:
@@ -59,31 +59,31 @@ class ConcurrentConsumer(ConsumerActor):
                 self._working.add(scope)
                 try:
                     value = call() if slot is None else await slot(call)
-                    # A plain function, such as a lambda, may return an awaitable too.
+                    # A synchronous callable, such as a lambda, may also return an awaitable.
                     return await value if inspect.isawaitable(value) else value
                 except BaseException as error:
                     release_locals(error)
                     raise
                 finally:
                     self._working.discard(scope)
-                    if self._jobs.is_closed:  # it may have caught our cancellation, and done half of its work
+                    if self._jobs.is_closed:  # The handler may have caught our cancellation and left work unfinished.
                         raise asyncio.CancelledError
             return TIMED_OUT
         finally:
             if job is not None and job.cancelling() and not self._jobs.is_closed:
                 with suppress(asyncio.CancelledError):
-                    await asyncio.sleep(0)  # take a cancellation that the function has left pending
+                    await asyncio.sleep(0)  # Consume a cancellation that the handler left pending.
                 while job.uncancel():
                     pass
 
     def failure_of(self, error: BaseException) -> BaseException | None:
-        """Return what a function of the user failed with, or `None` if the end of this actor has cancelled it."""
+        """Return the error to report for a handler, or `None` if this actor cancelled the handler while stopping."""
         if any(isinstance(each, KeyboardInterrupt) for each in leaves(error)) and not ctrl_c_raises():
             return error
         return None if self._jobs.is_closed and isinstance(error, asyncio.CancelledError) else failure_of(error)
 
     async def handle(self, message: Any) -> None:
-        if isinstance(message, Exception):  # a job has failed, which is a fault of ours
+        if isinstance(message, Exception):  # A job failed, which indicates a bug in fogactors.
             raise message
         await super().handle(message)
 
@@ -112,7 +112,7 @@ class ConcurrentConsumer(ConsumerActor):
                 raise
             finally:
                 self.is_stopping = True
-                for scope in tuple(self._working):  # threads notice only this
+                for scope in tuple(self._working):  # Handlers in threads can only detect a cancelled scope.
                     scope.cancel()
                 with anyio.CancelScope(shield=True), closing(self.pool):
                     await self._jobs.close(CLOSE_S)

@@ -1,4 +1,4 @@
-"""An event as its handler sees it, and the names of event types, patterns and groups."""
+"""The `Event` class, and validation of event types, patterns and group names."""
 
 from __future__ import annotations
 
@@ -18,21 +18,23 @@ _TYPE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _PATTERN: Final = re.compile(r"([A-Za-z0-9_-]+|\*|#)(\.([A-Za-z0-9_-]+|\*|#))*")
 _GROUP: Final = re.compile(r"[A-Za-z0-9_-]+")
 NAME_LIMIT: Final = 200
-"""Bytes. AMQP allows 255 for a queue's name, which consists of a group and a pattern."""
+"""The maximum length of a type or pattern, in bytes. AMQP limits a queue name, which includes the pattern, to 255."""
 GROUP_LIMIT: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
 class Event(Generic[T]):
-    """Something that happened.
+    """A published event, as passed to its handlers.
 
     Attributes:
-        event_type: `service.entity.action`.
-        timestamp: when it was published, in UTC.
-        source: the name of the publisher.
-        correlation_id: the conversation that it belongs to; by default the `event_id` of the first event.
-        causation_id: the message whose handler published it.
-        attempt: 1 at the first try to handle it.
+        event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+        data: The payload, decoded according to the handler's annotation, such as `Event[Payment]`.
+        event_id: The unique ID, which subscribers use to detect duplicates.
+        timestamp: The time of publication, in UTC.
+        source: The name of the publisher.
+        correlation_id: The ID that related messages share. Defaults to the `event_id` of the first event in the chain.
+        causation_id: The ID of the message whose handler published this event, if any.
+        attempt: The number of the current attempt to handle the event, starting at 1.
     """
 
     event_type: str
@@ -54,6 +56,12 @@ class Event(Generic[T]):
     def from_dict(data: Mapping[str, Any]) -> Event[Any]:
         """Create an event from the output of `to_dict`, ignoring unknown keys.
 
+        Args:
+            data: The event's attributes by name.
+
+        Returns:
+            The event.
+
         Raises:
             TypeError: `event_type` or `data` is missing.
             ValueError: The timestamp is invalid.
@@ -65,27 +73,27 @@ class Event(Generic[T]):
 
 
 def check_event_type(event_type: str) -> None:
-    """Check the type of an event. Raises `ConfigError`."""
+    """Raise `ConfigError` if an event type is invalid."""
     if not _fits(_TYPE, event_type, NAME_LIMIT):
         raise ConfigError(
-            f"an event's type is words with dots between them, as service.entity.action, not {event_type!r:.60}",
+            f"invalid event type {event_type!r:.60}: use dot-separated words, up to {NAME_LIMIT} characters in total",
             code="invalid_name",
         )
 
 
 def check_pattern(pattern: str) -> None:
-    """Check the pattern of a subscription. Raises `ConfigError`."""
+    """Raise `ConfigError` if a subscription pattern is invalid."""
     if not _fits(_PATTERN, pattern, NAME_LIMIT):
         raise ConfigError(
-            f"a pattern is words with dots between them, * for one and # for any number, not {pattern!r:.60}",
+            f"invalid pattern {pattern!r:.60}: use words, * and # separated by dots, up to {NAME_LIMIT} characters",
             code="invalid_name",
         )
 
 
 def check_group(group: str) -> None:
-    """Check the name of a group. Raises `ConfigError`."""
+    """Raise `ConfigError` if a group name is invalid."""
     if not _fits(_GROUP, group, GROUP_LIMIT):
-        raise ConfigError(f"a group is one word of letters, digits, - and _, not {group!r:.60}", code="invalid_name")
+        raise ConfigError(f"invalid group {group!r:.60}: use 1 to 50 letters, digits, - and _", code="invalid_name")
 
 
 def _fits(pattern: re.Pattern[str], text: object, limit: int) -> bool:
@@ -93,5 +101,5 @@ def _fits(pattern: re.Pattern[str], text: object, limit: int) -> bool:
 
 
 def group_queue(group: str, pattern: str) -> str:
-    """Return the queue of a group: `events.<group>.<pattern>`, with `+` for `*`, which no queue's name may have."""
+    """Return a group's queue name, `events.<group>.<pattern>`. Queue names cannot contain `*`, so `+` replaces it."""
     return f"{EVENTS_PREFIX}{group}.{pattern.replace('*', '+')}"

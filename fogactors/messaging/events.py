@@ -1,12 +1,15 @@
-"""The event bus: services publish what happens, and subscribe to what others publish.
+"""`EventBus`: publish events and subscribe to them by pattern.
+
+For example::
 
     async with EventBus("amqp://shop@rabbitmq1/%2Ffog", source="fabrication") as bus:
         await bus.subscribe("fabrication.print.#", audit, group="audit")
         await bus.publish("fabrication.print.started", {"job_id": "print_123"})
 
-Publishers do not know their subscribers, and no subscriber slows them down. A subscription with a group is a durable
-queue: it keeps events while no process of the group runs, its processes share them, and each group gets all events.
-Without a group a process gets the events that are published while it subscribes.
+Publishers do not know about their subscribers, and a slow subscriber does not slow them down. A subscription with a
+group uses a durable queue, which keeps events while none of the group's processes is running. Each group receives every
+matching event, and its processes share those events. A subscription without a group receives only the events that are
+published while it is active.
 """
 
 from __future__ import annotations
@@ -44,18 +47,18 @@ from fogactors.wire.url import MEMORY
 T = TypeVar("T")
 
 EVENT_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=65_536.0, jitter=False)
-"""A handler is called again after 1, 4 and 16 s; then its event is a dead letter."""
+"""The default retry policy: retry after 1, 4 and 16 seconds, then dead-letter the event."""
 HANDLER_S: Final = 60.0
 MAX_HOLD_S: Final = 1500.0
-"""How long a process may hold an event, its wait for others included. The broker allows 1,800 s."""
+"""How long a process may hold an event, including its wait for a slot. The broker's consumer timeout is 1,800 s."""
 EXTRA_PREFETCH: Final = 9
-"""Events that are fetched beyond those that are handled, so that the next one is there when one is done."""
+"""The number of events to prefetch in addition to `concurrency`, so that handlers do not wait for the broker."""
 FORGET_S: Final = 20.0
 """How long to wait for retries to return before their queue is deleted."""
 
 
 class SubscribeOptions(TypedDict, total=False):
-    """The options of `EventBus.subscribe` that it shares with the blocking one."""
+    """The options that the asynchronous and blocking `EventBus.subscribe` methods share."""
 
     queue: str | None
     retry: RetryPolicy
@@ -66,21 +69,22 @@ class SubscribeOptions(TypedDict, total=False):
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class EventBusOptions:
-    """The options of an `EventBus`, with and without `await`.
+    """The options that the asynchronous and blocking `EventBus` classes share.
 
-    Args:
-        exchange: a topic exchange, which must exist.
-        store: the URL of a Redis (or `memory://`), through which the processes of a group know which events the others
-            have handled. Without it each process knows its own.
-        dedup_window_s: how long a subscription remembers what it has handled. With 0 it drops no duplicates.
-        publish_timeout_s: seconds for one publish, the wait for a connection included.
-        connect_timeout_s: seconds to wait for the broker.
-        max_body: bytes that an event may have.
-        max_length: events that may wait for a group, as `[events] max_length` says at the broker. `EventGroupFull` is
-            emitted at that number.
-        depth_poll_s: seconds between two checks of it.
-        unknown_for_s: seconds that an event whose data does not match the handler waits for another process of the
-            group before it is dead-lettered. The default is 3600, or 0 for a `memory://` URL.
+    Attributes:
+        exchange: An existing topic exchange for events. Defaults to `events.topic`.
+        store: The URL of the store (Redis or `memory://`) in which a group's processes record the events that they have
+            handled. Without a store, each process detects only duplicates of events that it handled itself.
+        dedup_window_s: Seconds that a subscription remembers handled events in order to drop duplicates. Use 0 to
+            disable deduplication. Defaults to 900.
+        publish_timeout_s: The timeout for each publish in seconds, including any wait for a connection. Defaults to 10.
+        connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
+        max_body: The maximum size of an event message, in bytes. Defaults to 1 MiB.
+        max_length: The queue length at which `EventGroupFull` is emitted. It should match `[events] max_length`, which
+            sets the limit on the broker. Defaults to 100,000.
+        depth_poll_s: Seconds between checks of the queue length. Defaults to 5.
+        unknown_for_s: Seconds that an event whose data does not match the handler waits for another process in the
+            group before it is dead-lettered. Defaults to 3,600, or to 0 with a `memory://` URL.
     """
 
     exchange: str = EVENTS
@@ -96,17 +100,23 @@ class EventBusOptions:
 
 @dataclass(eq=False, repr=False)
 class EventBus(Connected, EventBusOptions):
-    """Publishes events and subscribes to them: `async with EventBus(url, source="fabrication") as bus`.
+    """A client that publishes events and subscribes to them.
 
-    Args:
-        broker: a URL, `amqp://user:password@host1,host2/%2Ffog` or `memory://` for a broker in this process, or a
-            session that others use as well.
-        source: the publisher's name, in each event and of the connection.
-        events: gets all log events (`EventRetried`, `EventDeadLettered`, `EventGroupFull`, and those of actors);
-            without it failures are logged.
+    Connect with `async with`. The constructor also accepts the keyword arguments in `EventBusOptions`::
+
+        async with EventBus(url, source="fabrication") as bus:
+            await bus.subscribe("fabrication.print.#", audit, group="audit")
+            await bus.publish("fabrication.print.started", {"job_id": "print_123"})
+
+    Attributes:
+        broker: A broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or an open session to share. Defaults
+            to `memory://`, an in-process broker.
+        source: The publisher's name, which is included in each event and used as the connection name.
+        events: The destination for all telemetry events, including `EventRetried`, `EventDeadLettered`,
+            `EventGroupFull` and actor events. If it is omitted, failures are logged.
 
     Raises:
-        ConfigError: an option is invalid.
+        ConfigError: An option is invalid.
     """
 
     broker: str | Session = MEMORY
@@ -115,9 +125,9 @@ class EventBus(Connected, EventBusOptions):
 
     def __post_init__(self) -> None:
         if not self.source:
-            raise ConfigError("an event bus needs a source: the name of who publishes")
+            raise ConfigError("source must not be empty; set it to the publisher's name")
         if not 0 <= self.dedup_window_s < math.inf:
-            raise ConfigError(f"dedup_window_s must be a number of seconds from 0 on, not {self.dedup_window_s}")
+            raise ConfigError(f"dedup_window_s must be finite and at least 0, not {self.dedup_window_s}")
         if self.unknown_for_s is None:
             is_embedded = isinstance(self.broker, str) and self.broker.startswith(MEMORY)
             self.unknown_for_s = 0.0 if is_embedded else UNKNOWN_FOR_S
@@ -143,13 +153,16 @@ class EventBus(Connected, EventBusOptions):
     async def _close(self) -> None:
         if isinstance(self.broker, Session) or self.session.bus.is_open:
             await self.unsubscribe_all()
-        # Otherwise subscriptions end with the session, and without a connection none of them drains.
+        # Otherwise the subscriptions stop with the session. They cannot drain without a connection.
 
     async def unsubscribe_all(self) -> None:
-        """End all subscriptions at the same time; running handlers may finish within 10 s. Groups keep their queues."""
+        """Stop all subscriptions concurrently.
+
+        Running handlers have 10 seconds to finish. Groups keep their queues.
+        """
 
         async def stop(id_: str) -> None:
-            with suppress(ActorError):  # it ends with the session
+            with suppress(ActorError):  # The actor will stop with the session.
                 await self.session.stop(id_)
 
         ending, self._subscriptions = self._subscriptions, {}
@@ -167,21 +180,26 @@ class EventBus(Connected, EventBusOptions):
         correlation_id: str | None = None,
         timeout: float | None = None,
     ) -> Event[Any]:
-        """Publish an event to all subscribers; return when the broker has it, also when there is no subscriber.
+        """Publish an event, and wait for the broker to confirm it. This succeeds even if there are no subscribers.
 
         Args:
-            event_type: `service.entity.action`.
-            data: whatever has a JSON form: a dict, a dataclass, a msgspec `Struct`; `{}` by default.
-            event_id: publishes the same event again, after an error that leaves open whether it arrived. Groups drop
-                the second one.
-            correlation_id: the conversation; by default that of the event or call whose handler publishes this, and
-                otherwise the event's own id.
-            timeout: seconds; by default `publish_timeout_s`.
+            event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+            data: The JSON-serializable payload, such as a dict, dataclass or msgspec `Struct`. Defaults to `{}`.
+            event_id: The event ID, which is random by default. To retry a publish that may have succeeded, pass the
+                same ID again so that each group drops the duplicate.
+            correlation_id: The ID that related messages share. Defaults to the correlation ID of the event or call that
+                is being handled, or otherwise to the new event's ID.
+            timeout: The timeout in seconds. Defaults to `publish_timeout_s`.
+
+        Returns:
+            The published event.
 
         Raises:
-            ConfigError: this is no event type.
-            WireError: the data has no JSON form.
-            BusUnavailable, QueueFull, MessageTooLarge: the broker does not take it.
+            ConfigError: The event type is invalid.
+            WireError: The data is not JSON serializable.
+            BusUnavailable: The broker is unavailable. It may still have received the event.
+            QueueFull: The broker rejected the event because a queue is full.
+            MessageTooLarge: The message exceeds `max_body` or the broker's size limit.
         """
         check_event_type(event_type)
         id_ = event_id or secrets.token_hex(16)
@@ -197,7 +215,7 @@ class EventBus(Connected, EventBusOptions):
             try:
                 wire.data = Raw(to_json(data))
             except BAD_VALUE as error:
-                raise WireError(f"event {event_type}: its data has no JSON form: {reason(error)}") from error
+                raise WireError(f"event {event_type}: the data is not JSON serializable: {reason(error)}") from error
         timeout = self.publish_timeout_s if timeout is None else timeout
         with sending(wire, self.exchange):
             message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
@@ -219,25 +237,36 @@ class EventBus(Connected, EventBusOptions):
         prefetch: int | None = None,
         timeout: float = HANDLER_S,
     ) -> Subscription:
-        """Call a handler for each event whose type fits; return when the broker has the subscription.
+        """Subscribe a handler to the events that match a pattern, and return once the subscription is active.
+
+        The handler may be called more than once for the same event. It can raise `Retry(delay)` to choose the retry
+        delay, or `Skip` to mark the event as handled.
 
         Args:
-            pattern: an event type, in which `*` stands for one word and `#` for any number.
-            handler: `async`, or a plain function, which runs in a thread. It may be called more than once for an event.
-                `Retry(delay)` asks for another call at a time of its own, `Skip` ends the event as handled.
-            group: whose events these are. By default they are this process's alone, and it misses those that are
-                published while it has no connection.
-            queue: reads this queue, which somebody else has declared and bound.
-            data_type: the type of the data; by default what the annotation says (`event: Event[PrintStarted]`).
-            retry: when a handler that raised is called again. The delays are rounded down to 1, 4, 16 ... seconds.
-            concurrency: events that are handled at the same time; with 1 they come in order, except for retries.
-            prefetch: events that this process holds, those that it handles included.
-            timeout: seconds of one call.
+            pattern: The event types to handle. `*` matches one word, and `#` matches any number of words.
+            handler: A function that receives an `Event`. A synchronous function runs in a thread.
+            group: The consumer group, whose processes share one durable queue. Without a group, the subscription is
+                private to this process and misses events that are published while it is disconnected.
+            queue: The name of an existing queue to consume instead. It must already be declared and bound.
+            data_type: The type of the event's data. Defaults to the type in the handler's annotation, such as
+                `Event[PrintStarted]`.
+            retry: The retry policy for a handler that raises an exception. Delays are rounded down to a power of four
+                (1, 4, 16 seconds and so on). Defaults to `EVENT_RETRY`.
+            concurrency: The number of events to handle concurrently. With the default of 1, events are handled in
+                order, except for retries.
+            prefetch: The maximum number of events that this process holds, including those being handled. Defaults to
+                `concurrency + 9`.
+            timeout: The time limit for each handler call, in seconds. Defaults to 60.
+
+        Returns:
+            The subscription.
 
         Raises:
-            ConfigError: an argument is invalid.
-            SpecError: this bus has the same subscription.
-            BusUnavailable, AccessRefused, QueueMissing: the broker does not take it.
+            ConfigError: An argument is invalid.
+            SpecError: This event bus already consumes the same queue.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker user lacks a required permission.
+            QueueMissing: `queue` does not exist.
         """
         check_pattern(pattern)
         if group is not None:
@@ -265,32 +294,36 @@ class EventBus(Connected, EventBusOptions):
             await self.session.start(child(subscription), timeout=self.connect_timeout_s)
         except SpecError as error:
             raise SpecError(
-                f"{self.source} reads {name} already; one event bus reads a queue once", code="duplicate"
+                f"{self.source} is already subscribed to queue {name}; unsubscribe first", code="duplicate"
             ) from error
         self._subscriptions[id_] = subscription
         return subscription
 
     async def unsubscribe(self, subscription: Subscription, *, forget: bool = False) -> None:
-        """End a subscription; a running handler may finish within 10 s. Does nothing when it has ended before.
+        """Stop a subscription, if it is still active. Running handlers have 10 seconds to finish.
 
-        The group's queue stays, and keeps events until a process of the group subscribes again.
+        By default, the group's queue remains and collects events until a process in the group subscribes again. If this
+        method raises an error, you can safely call it again to complete the remaining steps.
 
         Args:
-            forget: deletes the group's queue with all events in it. Retries that this process has published are awaited
-                first, up to 20 s: the broker would keep one that returns to no queue until there is one again.
+            subscription: The subscription that `subscribe` returned.
+            forget: Whether to delete the group's queue and the events in it. The method first waits up to 20 seconds
+                for this process's delayed retries to return to the queue. Otherwise the broker would hold those retries
+                until the queue was created again.
 
         Raises:
-            BusUnavailable, ActorError: it can be repeated, and does what is left.
+            BusUnavailable: The broker is unavailable.
+            ActorError: The subscription's actor could not be stopped.
         """
         if not self._has(subscription):
             return
-        with suppress(NoSuchChild):  # it was stopped before
+        with suppress(NoSuchChild):  # An earlier call may already have stopped the actor.
             await self.session.stop(subscription.id)
         if forget and subscription.is_ours:
             rest_s = subscription.stats.retries_until - anyio.current_time()
             if rest_s > 0:
                 await anyio.sleep(min(rest_s + 1.0, FORGET_S))
-            if self._has(subscription):  # otherwise the group has subscribed again, and the queue is its own
+            if self._has(subscription):  # Otherwise the group has subscribed again and needs the queue.
                 await self.session.bus.delete(subscription.queue)
         if self._has(subscription):
             del self._subscriptions[subscription.id]
@@ -299,12 +332,15 @@ class EventBus(Connected, EventBusOptions):
         return self._subscriptions.get(subscription.id) is subscription
 
     async def run_forever(self) -> None:
-        """Wait until SIGTERM or Ctrl-C, then end all subscriptions and return.
+        """Wait for SIGTERM or Ctrl-C, then stop all subscriptions and return.
 
-        Groups keep their queues. Running handlers may finish within 10 s, and can still publish. A second signal ends
-        the process at once. Other tasks of the program go on: end them when this returns. Where the program has signal
-        handlers of its own (as under uvicorn), or the event loop is not in the main thread, cancel this: leaving the
-        `async with` drains as well.
+        Running handlers have 10 seconds to finish and can still publish. Groups keep their queues. A second signal
+        terminates the process immediately. The program's other asyncio tasks keep running, so stop them after this
+        method returns.
+
+        This method does not receive signals if the program has installed signal handlers, as uvicorn does, or if the
+        event loop is not in the main thread. In those cases, cancel it instead. Exiting the `async with` block also
+        waits for running handlers.
         """
         with stop_signal() as stopped:
             await stopped.wait()
@@ -312,12 +348,12 @@ class EventBus(Connected, EventBusOptions):
 
 
 def _check_load(concurrency: int, prefetch: int, timeout: float) -> None:
-    """Check that no event waits for so long that the broker takes it back. Raises `ConfigError`."""
+    """Raise `ConfigError` if the limits are invalid or a prefetched event could exceed the consumer timeout."""
     if not 1 <= concurrency <= prefetch <= 10_000:
-        raise ConfigError(f"1 <= concurrency <= prefetch <= 10,000 must hold, not {concurrency} and {prefetch}")
+        raise ConfigError(f"expected 1 <= concurrency <= prefetch <= 10,000, got {concurrency} and {prefetch}")
     longest_s = timeout * math.ceil(prefetch / concurrency)
     if not 0 < longest_s <= MAX_HOLD_S:
         raise ConfigError(
-            f"the last of {prefetch} events may wait {longest_s:g} s with timeout {timeout:g} s and concurrency "
-            f"{concurrency}; the broker waits for {MAX_HOLD_S:g} s: take a smaller prefetch or timeout"
+            f"with prefetch {prefetch}, timeout {timeout:g} s and concurrency {concurrency}, an event could be held "
+            f"for {longest_s:g} s; this must be above 0 and at most {MAX_HOLD_S:g} s, so adjust prefetch or timeout"
         )

@@ -1,6 +1,6 @@
-"""The log events of events and requests on their way to a handler, each a frozen value.
+"""The immutable telemetry events that subscriptions and RPC servers emit.
 
-`fogactors.tasks.event_log` describes `level` and `logger`.
+See `fogactors.tasks.event_log` for the `level` and `logger` class attributes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,12 @@ from fogactors.messages import Reason
 
 
 class QueueEvent(Struct, frozen=True, kw_only=True):
-    """A log event of the queue of a subscription."""
+    """The base class for telemetry events about a subscription's queue.
+
+    Attributes:
+        at: The time at which the telemetry event was emitted, in UTC.
+        queue: The name of the subscription's queue.
+    """
 
     at: datetime
     queue: str
@@ -23,7 +28,14 @@ class QueueEvent(Struct, frozen=True, kw_only=True):
 
 
 class DeliveryEvent(QueueEvent, frozen=True, kw_only=True):
-    """A log event of one event."""
+    """The base class for telemetry events about the delivery of one application event.
+
+    Attributes:
+        event_id: The ID of the application event.
+        event_type: The type of the application event.
+        correlation_id: The ID that related messages share, if any.
+        traceparent: The W3C trace context, if any.
+    """
 
     event_id: str
     event_type: str
@@ -32,8 +44,14 @@ class DeliveryEvent(QueueEvent, frozen=True, kw_only=True):
 
 
 class EventRetried(DeliveryEvent, frozen=True, kw_only=True):
-    """The handler failed, and is called again in `delay_s`. Only the first attempt has a `traceback`: the next mostly
-    repeat it."""
+    """An event handler failed and will be retried.
+
+    Attributes:
+        attempt: The number of the attempt that failed, starting at 1.
+        error: A summary of the error.
+        delay_s: The delay before the retry, in seconds.
+        traceback: The traceback. It is included only for the first attempt, because later ones usually repeat it.
+    """
 
     attempt: int
     error: str
@@ -44,7 +62,7 @@ class EventRetried(DeliveryEvent, frozen=True, kw_only=True):
 
 
 class EventUnknown(DeliveryEvent, frozen=True, kw_only=True):
-    """The event's data does not match this handler, so it waits up to `timeout_s` seconds for another one in the group.
+    """An event's data does not match this handler, so the event waits up to `timeout_s` seconds for another process.
 
     Emitted at most once a minute for each subscription.
     """
@@ -56,8 +74,15 @@ class EventUnknown(DeliveryEvent, frozen=True, kw_only=True):
 
 
 class EventDeadLettered(DeliveryEvent, frozen=True, kw_only=True):
-    """The event was given up. `kept`: it is a dead letter; without a group it is dropped, because nobody could get it
-    back."""
+    """An event failed permanently and will not be retried.
+
+    Attributes:
+        reason: The reason for the failure, such as `failed` or `time_limit`.
+        error: A summary of the error.
+        kept: Whether the event was stored as a dead letter. A subscription without a group drops the event instead,
+            because it has no durable queue to which the event could be replayed.
+        traceback: The traceback, if there is one.
+    """
 
     reason: Reason
     error: str
@@ -68,8 +93,14 @@ class EventDeadLettered(DeliveryEvent, frozen=True, kw_only=True):
 
 
 class EventGroupFull(QueueEvent, frozen=True, kw_only=True):
-    """So many events wait that the oldest are dropped. `total`: how often that was seen; emitted at the 1st, 2nd, 4th,
-    8th ... time."""
+    """A subscription's queue is full, so the broker is dropping its oldest events.
+
+    This warning is emitted the 1st, 2nd, 4th and 8th time that the queue is found full, and so on.
+
+    Attributes:
+        ready: The number of events in the queue.
+        total: The number of times that the queue has been found full.
+    """
 
     ready: int
     total: int
@@ -78,7 +109,15 @@ class EventGroupFull(QueueEvent, frozen=True, kw_only=True):
 
 
 class RequestEvent(Struct, frozen=True, kw_only=True):
-    """A log event of one request. `path`: the actor that serves it."""
+    """The base class for telemetry events about an RPC request.
+
+    Attributes:
+        at: The time at which the telemetry event was emitted, in UTC.
+        path: The path of the server's actor.
+        service: The name of the RPC service.
+        request_id: The ID of the request.
+        traceparent: The W3C trace context, if any.
+    """
 
     at: datetime
     path: str
@@ -90,7 +129,14 @@ class RequestEvent(Struct, frozen=True, kw_only=True):
 
 
 class RequestFailed(RequestEvent, frozen=True, kw_only=True):
-    """A handler raised, or its answer could not be sent. The caller has been told where there was a way to."""
+    """An RPC handler raised an exception, or its reply could not be sent.
+
+    The server reports the error to the caller if possible.
+
+    Attributes:
+        error: A summary of the error.
+        traceback: The traceback, if the handler raised an exception.
+    """
 
     error: str
     traceback: str | None = None
@@ -99,11 +145,12 @@ class RequestFailed(RequestEvent, frozen=True, kw_only=True):
 
 
 class RequestDropped(RequestEvent, frozen=True, kw_only=True):
-    """Nobody gets an answer; the caller knows, because it had none.
+    """An RPC request was dropped without a reply. The caller is not notified.
 
-    `expired`: the caller's time was over before the request started; `late`: it was over before the request was done;
-    `malformed`: these bytes are no request, or name no place for the answer; `unsent`: the request was carried out, and
-    the broker did not take the answer.
+    Attributes:
+        reason: `expired` if the caller's timeout elapsed before the handler started, `late` if it elapsed before the
+            handler finished, `malformed` if the message is not a valid request or has no reply address, or `unsent` if
+            the handler ran but the broker did not accept the reply.
     """
 
     reason: Literal["expired", "late", "malformed", "unsent"]

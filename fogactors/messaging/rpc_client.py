@@ -1,10 +1,12 @@
-"""Remote calls, the caller's side.
+"""The client side of remote procedure calls (RPC).
+
+For example::
 
     async with RPCClient("amqp://shop@rabbitmq1/%2Ffog") as client:
         total = await client.call("math.rpc", {"a": 5, "b": 3}, returns=int, timeout=2.0)
 
-All calls of a client share one queue for their answers, which belongs to its connection. When the queue or the
-connection is lost, all waiting calls end at once with `CallLost`.
+All of a client's calls share one reply queue, which is exclusive to its connection. If the queue or the connection is
+lost, all pending calls immediately raise `CallLost`.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC
 
 FIRST_CHECK_S: Final = 1.0
-"""After so long without an answer the client checks whether anybody serves the call."""
+"""How long a call waits for a reply before the client checks that the service still has a server."""
 CHECK_INTERVAL_S: Final = 5.0
 TICK_S: Final = 0.25
 
@@ -54,7 +56,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Call:
-    """A call that waits for its answer. `check_at`: when to check that somebody serves it."""
+    """A call that is waiting for its reply. `check_at` is the time of the next check that the service has a server."""
 
     service: str
     waiter: Waiter
@@ -67,18 +69,24 @@ class Call:
     on_reply = resolve
 
     def on_lost(self, reason: str) -> None:
-        self.resolve(CallLost(f"call of {self.service}: the reply queue was lost: {reason}; it may have been executed"))
+        self.resolve(CallLost(f"call to {self.service}: the reply queue was lost: {reason}; the handler may have run"))
 
 
 @dataclass(eq=False, repr=False)
 class RPCClient(Connected):
-    """Calls services, any number at the same time. `async with` connects.
+    """A client for calling RPC services. It supports any number of concurrent calls.
 
-    Args:
-        broker: a URL (see `Session.open`), or a session that others use as well.
-        name: the name of the connection.
-        exchange: a direct or topic exchange for requests, which must exist. The servers name the same.
-        connect_timeout_s: seconds to wait for the broker.
+    Connect with `async with`::
+
+        async with RPCClient("amqp://shop@rabbitmq1/%2Ffog") as client:
+            total = await client.call("math.rpc", {"a": 5, "b": 3}, returns=int, timeout=2.0)
+
+    Attributes:
+        broker: A broker URL (see `Session.open`), or an open session to share.
+        name: The connection name. Defaults to `rpc-client`.
+        exchange: An existing direct or topic exchange for requests. Servers must use the same exchange. Defaults to
+            `calls.topic`.
+        connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
     """
 
     broker: str | Session
@@ -97,7 +105,7 @@ class RPCClient(Connected):
             await session.bus.wait_open()
         await session.require_exchanges(self.exchange, REPLIES)
         self._served: dict[str, str] = {}
-        """The reply key at the time when each service last had a server. A reconnect changes the key."""
+        """For each service, the reply key in use when a server was last found. A reconnect changes the key."""
         self._lock = anyio.Lock()
         self.replies = ReplyQueue[Call](session.bus, "reply")
         await self.replies.open()
@@ -116,31 +124,39 @@ class RPCClient(Connected):
     async def call(
         self, service: str, request: Any, *, timeout: float = 30.0, returns: type[T] | None = None
     ) -> T | Any:
-        """Call a service and return its answer.
+        """Call a service and return its reply.
 
         Args:
-            service: its name.
-            request: anything with a JSON form: dicts, dataclasses, msgspec structs.
-            timeout: seconds in all, the wait for a connection included. A request that has not started by then is not
-                run.
-            returns: the type of the answer, which is checked; by default it is what JSON makes of it.
+            service: The service name, such as `math.rpc`.
+            request: The JSON-serializable request, such as a dict, dataclass or msgspec `Struct`.
+            timeout: The timeout for the entire call in seconds, including any wait for a connection. A request that has
+                not started by then is not run. Defaults to 30.
+            returns: The type to validate and decode the reply as. By default, the reply is decoded as plain JSON.
+
+        Returns:
+            The handler's return value.
 
         Raises:
-            RemoteError: the service raised. Its type is `BadRequest` when the request does not fit.
-            NoSuchService: nobody serves it: at its first call, or a second after any call.
-            CallTimeout: there was no answer in time.
-            CallLost: the connection was lost during the call.
-            BusUnavailable: there was no connection, or the broker takes no messages.
-            QueueFull, MessageTooLarge: the broker does not take the request.
-            WireError: the request has no JSON form, or the answer is of another type.
+            RemoteError: The handler raised an exception, or the request does not match its signature (type
+                `BadRequest`).
+            NoSuchService: The service has no server. The client checks this before its first call to a service, and
+                whenever a call has waited one second for a reply.
+            CallTimeout: No reply arrived before the timeout. The handler may have run.
+            CallLost: The connection was lost during the call. The handler may have run.
+            BusUnavailable: There is no connection, or the broker is not accepting messages.
+            QueueFull: The request queue is full.
+            MessageTooLarge: The request exceeds the size limit.
+            WireError: The request is not JSON serializable, or the reply does not match `returns`.
+            ConfigError: The service name is invalid, or the client is not open.
+            ValueError: The timeout is not positive and finite.
         """
         if not 0 < timeout < math.inf:
-            raise ValueError(f"timeout must be a finite number of seconds above 0, not {timeout!r}")
+            raise ValueError(f"timeout must be a positive, finite number of seconds, not {timeout!r}")
         check_service(service)
         try:
             args = Raw(to_json(request))
         except BAD_VALUE as error:
-            raise WireError(f"call of {service}: the request has no JSON form: {reason(error)}") from error
+            raise WireError(f"call to {service}: the request is not JSON serializable: {reason(error)}") from error
         wire = RpcRequest(
             id="",
             service=service,
@@ -155,7 +171,7 @@ class RPCClient(Connected):
             return _value(service, await self._ask(wire), returns)
 
     async def _ask(self, request: RpcRequest) -> Delivery:
-        """Give a request its id, its reply key and the time that is left, publish it, and wait for the answer."""
+        """Set a request's ID, reply key and remaining timeout, then publish it and wait for the reply."""
         session, service, timeout = self.session, request.service, request.timeout_s
         clock, timers = session.actors.clock, session.actors.timers
         deadline = clock() + timeout
@@ -177,15 +193,15 @@ class RPCClient(Connected):
             except BusUnavailable as error:
                 if not error.sent:
                     raise
-                # The request left, but its confirm did not come. An answer that is here already still counts.
-                text = f"call of {service}: the broker did not confirm the request; it may have been carried out"
+                # The request was sent but not confirmed. A reply that has already arrived takes precedence.
+                text = f"call to {service}: the broker did not confirm the request; the handler may have run"
                 call.resolve(CallLost(text))
             outcome = await call.waiter
         finally:
             timers.forget(bucket, waiter)
             del replies.pending[id]
         if outcome is TIMED_OUT:
-            raise CallTimeout(f"call of {service}: no answer within {timeout:g} s; it may still have been carried out")
+            raise CallTimeout(f"call to {service}: no reply within {timeout:g} s; the handler may have run")
         if isinstance(outcome, FogError):
             raise outcome
         return cast("Delivery", outcome)
@@ -210,11 +226,11 @@ class RPCClient(Connected):
                     self._served[service] = self.replies.key
                 return
         if not session.bus.is_open:
-            raise BusUnavailable(f"call of {service}: there is no connection to the broker")
-        raise CallTimeout(f"call of {service}: not sent in time: the broker did not say who serves it")
+            raise BusUnavailable(f"call to {service}: there is no connection to the broker")
+        raise CallTimeout(f"call to {service}: timed out while checking for a server; the request was not sent")
 
     async def _watch_servers(self, session: Session) -> None:
-        """Ask the broker whether somebody serves the calls that have waited for long."""
+        """Periodically check overdue calls, and fail those whose service no longer has a server."""
         while True:
             await anyio.sleep(TICK_S)
             now = session.actors.clock()
@@ -231,7 +247,7 @@ class RPCClient(Connected):
 
 
 async def _missing(session: Session, service: str) -> ErrorCode | None:
-    """Return why a service is not served; `None` if it is, or if this user may not check. Raises `BusError`."""
+    """Return the reason that a service has no server, or `None` if it has one or this user is not allowed to check."""
     try:
         info = await session.bus.inspect(service_queue(service))
     except QueueMissing:
@@ -243,7 +259,7 @@ async def _missing(session: Session, service: str) -> ErrorCode | None:
 
 def _no_server_error(service: str, code: ErrorCode) -> NoSuchService:
     reason = "it has no queue" if code == "no_queue" else "its queue has no consumer"
-    return NoSuchService(f"call of {service}: nobody serves it: {reason}; start a server for it", code=code)
+    return NoSuchService(f"call to {service}: the service is not running ({reason}); start a server for it", code=code)
 
 
 def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any:
@@ -251,8 +267,8 @@ def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any
     if reply.error is not None:
         raise RemoteError(reply.error.type, reply.error.message, traceback=reply.error.traceback)
     if reply.value is None:
-        raise WireError(f"call of {service}: the answer has neither a value nor an error")
+        raise WireError(f"call to {service}: the reply has neither a value nor an error")
     try:
         return from_json(reply.value, Any if returns is None else returns)
     except BAD_VALUE as error:
-        raise WireError(f"call of {service}: the answer is not what `returns` says: {reason(error)}") from error
+        raise WireError(f"call to {service}: the reply does not match the `returns` type: {reason(error)}") from error

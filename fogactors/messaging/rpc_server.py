@@ -1,4 +1,6 @@
-"""Remote calls, the server's side.
+"""The server side of remote procedure calls (RPC).
+
+For example::
 
     async with RPCServer("amqp://shop@rabbitmq1/%2Ffog", "math.rpc") as server:
 
@@ -8,10 +10,11 @@
 
         await server.run()
 
-Requests wait in a quorum queue, `rpc.<service>`, which the broker deletes a minute after its last server has gone. A
-request is acked after its answer was sent: when its server crashes the next one runs it, as long as the caller waits.
-The answer goes to the caller's own queue on `replies.topic`. Direct reply-to would need the permission to write to the
-default exchange, and so to every queue.
+Requests wait in a quorum queue, `rpc.<service>`, which the broker deletes one minute after the last server disconnects.
+A request is acknowledged after its reply is sent. If a server crashes, another server therefore runs the request,
+provided that the caller is still waiting. Replies go to the caller's dedicated queue through `replies.topic`.
+RabbitMQ's direct reply-to is not used, because it requires write access to the default exchange, and thus to every
+queue.
 """
 
 from __future__ import annotations
@@ -47,19 +50,19 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, Topology
 
 BAD_REQUEST: Final = "BadRequest"
-"""The type of `RemoteError` for a request that does not fit its handler."""
+"""The `RemoteError` type for a request that does not match the handler's signature."""
 MISMATCH: Final = "the request does not fit"
 """The message prefix that distinguishes a `BAD_REQUEST` error from a handler's exception with the same name."""
 BAD_REPLY: Final = "BadAnswer"
-"""The type of `RemoteError` for a request that was carried out, and whose answer cannot be sent."""
+"""The `RemoteError` type for a request whose handler ran but whose reply cannot be sent."""
 TICK_S: Final = 0.25
-"""How often the event loop shows that it runs."""
+"""The interval between checks that the event loop is responsive."""
 STALL_S: Final = 1.5 * TICK_S
-"""After so long without a sign the event loop has stood still."""
+"""The gap between two checks that indicates a stalled event loop."""
 UNREAD_S: Final = 1.0
-"""How long after a standstill requests may arrive that lay unread in the socket meanwhile."""
+"""How long after a stall the server assumes that incoming requests were buffered in the socket during the stall."""
 MIN_REPLY_S: Final = 1.0
-"""The least time to hand an answer to the broker."""
+"""The minimum timeout for publishing a reply."""
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -67,33 +70,34 @@ _SERVICE: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,199}", re.ASCII)
 
 
 def check_service(name: str) -> str:
-    """Return the name. Raises `ConfigError` when it cannot be a service's."""
+    """Return a service name unchanged, or raise `ConfigError` if it is invalid."""
     if not isinstance(name, str) or not _SERVICE.fullmatch(name):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ConfigError(
-            f"{name!r} cannot be a service: use letters, digits and . _ : - (at most 200), a letter or digit first",
+            f"invalid service name {name!r}: use 1 to 200 letters, digits and . _ : -, starting with a letter or digit",
             code="invalid_name",
         )
     return name
 
 
 def service_queue(service: str) -> str:
-    """Return the name of the queue in which the requests of a service wait."""
+    """Return the name of a service's request queue."""
     return f"{RPC_PREFIX}{service}"
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class RPCServerOptions:
-    """The options of an `RPCServer`, with and without `await`.
+    """The options that the asynchronous and blocking `RPCServer` classes share.
 
-    Args:
-        concurrency: requests that are carried out at the same time, in the event loop or, for a plain function, in
-            threads. A thread that outlasts its caller keeps its slot until it ends.
-        prefetch: requests that the broker hands over before they are answered; by default `concurrency`. More of them
-            save a round trip, but no other server can take them.
-        drain_s: seconds that running requests may take after a stop.
-        name: the name of the connection, and of the server in its answers; by default the service's.
-        exchange: a direct or topic exchange for requests, which must exist. Its clients name the same.
-        connect_timeout_s: seconds to wait for the broker.
+    Attributes:
+        concurrency: The number of requests to handle concurrently. Defaults to 100. A synchronous handler runs in a
+            thread, which occupies its slot until it returns, even if the caller has timed out.
+        prefetch: The maximum number of unacknowledged requests that the server holds. Defaults to `concurrency`. A
+            higher value saves a round trip to the broker, but other servers cannot take the prefetched requests.
+        drain_s: Seconds to wait for running requests when the server stops. Defaults to 10.
+        name: The connection name, which also identifies the server in its replies. Defaults to the service name.
+        exchange: An existing direct or topic exchange for requests. Clients must use the same exchange. Defaults to
+            `calls.topic`.
+        connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
     """
 
     concurrency: int = 100
@@ -106,14 +110,25 @@ class RPCServerOptions:
 
 @dataclass(eq=False, repr=False)
 class RPCServer(Connected, RPCServerOptions):
-    """A service: one function that other programs can call. `async with` connects, `run` or `start` serves.
+    """A server that exposes one function for other programs to call.
 
-    Args:
-        broker: a URL (see `Session.open`), or a session that others use as well.
-        service: the name that callers use, such as `math.rpc`.
+    Connect with `async with`, register a handler, and then call `run` or `start`. The constructor also accepts the
+    keyword arguments in `RPCServerOptions`::
+
+        async with RPCServer("amqp://shop@rabbitmq1/%2Ffog", "math.rpc") as server:
+
+            @server.handler
+            async def add(a: int, b: int) -> int:
+                return a + b
+
+            await server.run()
+
+    Attributes:
+        broker: A broker URL (see `Session.open`), or an open session to share.
+        service: The service name that clients call, such as `math.rpc`.
 
     Raises:
-        ConfigError: an option is invalid.
+        ConfigError: An option is invalid.
     """
 
     broker: str | Session
@@ -123,10 +138,10 @@ class RPCServer(Connected, RPCServerOptions):
         check_service(self.service)
         self._prefetch = self.concurrency if self.prefetch is None else self.prefetch
         if not 1 <= self.concurrency <= self._prefetch <= 65_535:
-            text = f"1 <= concurrency <= prefetch <= 65535, not {self.concurrency} and {self._prefetch}"
+            text = f"expected 1 <= concurrency <= prefetch <= 65535, got {self.concurrency} and {self._prefetch}"
             raise ConfigError(f"{self.service}: {text}")
         if not 0 <= self.drain_s < math.inf:
-            raise ConfigError(f"{self.service}: drain_s must be 0 or more and finite, not {self.drain_s}")
+            raise ConfigError(f"{self.service}: drain_s must be finite and at least 0, not {self.drain_s}")
         self._threads = ThreadLimiter(self.concurrency)
         self._handler: RequestHandler | None = None
 
@@ -134,30 +149,47 @@ class RPCServer(Connected, RPCServerOptions):
         return f"<RPCServer of {self.service}>"
 
     def with_concurrency(self, concurrency: int) -> RPCServer:
-        """Return an unconnected copy with the same handler and a different concurrency. Raises `ConfigError`."""
+        """Return an unconnected copy of the server with a different concurrency.
+
+        Args:
+            concurrency: The number of requests to handle concurrently. The copy's `prefetch` has the same value.
+
+        Returns:
+            The copy, which has the same handler.
+
+        Raises:
+            ConfigError: `concurrency` is not between 1 and 65,535.
+        """
         server = dataclasses.replace(self, concurrency=concurrency, prefetch=None)
         server._handler = self._handler
         return server
 
     def register_handler(self, fn: F, *, by_name: bool = False) -> F:
-        """Let a function answer, plain or `async`; docs/messaging.md says which types it can have.
+        """Register the function that handles requests.
+
+        A handler with one parameter receives the whole request. A handler with several parameters, or with keyword-only
+        parameters, receives the request's fields by name. See docs/messaging.md for the supported types.
 
         Args:
-            by_name: give it the fields of a request by their names, also when it has one parameter or none.
-                Its reply must then be unchanged when decoded by the return annotation.
+            fn: The handler. A synchronous function runs in a thread.
+            by_name: Whether to pass the request's fields by name even if the handler has only one parameter or none.
+                The return value must then be unchanged after it is encoded and decoded as the annotated return type.
+
+        Returns:
+            `fn`, so that this method can be used as a decorator.
 
         Raises:
-            ConfigError: the function cannot be a service, or the service has a handler.
+            ConfigError: The function is not a valid handler, or the server already has a handler.
         """
         if self._handler is not None:
             raise ConfigError(
-                f"{self.service} has a handler, {self._handler.name}; a service has one", code="duplicate"
+                f"{self.service} already has the handler {self._handler.name}; only one is allowed", code="duplicate"
             )
         self._handler = RequestHandler(fn, by_name=by_name)
         return fn
 
     handler = register_handler
-    """The same as a decorator: `@server.handler`."""
+    """An alias of `register_handler`, for use as the decorator `@server.handler`."""
 
     async def _open(self, stack: AsyncExitStack) -> Session:
         opened = Session.open(self.broker, self.name or self.service, timeout=self.connect_timeout_s)
@@ -167,16 +199,17 @@ class RPCServer(Connected, RPCServerOptions):
         await self.stop()
 
     async def start(self) -> None:
-        """Begin to serve; return when the broker knows of it.
+        """Start serving in the background, and return once the broker has registered the consumer.
 
         Raises:
-            ConfigError: there is no handler.
-            TopologyMismatch: the exchange does not exist.
-            BusUnavailable, AccessRefused: as `Session.start`.
+            ConfigError: No handler is registered.
+            TopologyMismatch: The exchange does not exist.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker user lacks a required permission.
         """
         handler, session = self._handler, self.session
         if handler is None:
-            raise ConfigError(f"{self.service} has no handler; give it one with @server.handler")
+            raise ConfigError(f"{self.service} has no handler; register one with @server.handler")
         handler.ready()
         await session.start(
             ChildSpec(
@@ -188,19 +221,28 @@ class RPCServer(Connected, RPCServerOptions):
         )
 
     async def stop(self) -> None:
-        """Stop serving: running requests may finish, waiting ones go back to the queue. Raises `ActorError` when it
-        does not serve."""
+        """Stop serving. Running requests have `drain_s` seconds to finish, and waiting requests are requeued.
+
+        Raises:
+            ActorError: The server is not running.
+        """
         await self.session.stop(self._id, drain_s=self.drain_s)
 
     async def run(self) -> None:
-        """Serve until SIGTERM or Ctrl-C, then let running requests finish within `drain_s`, and return.
+        """Serve until SIGTERM or Ctrl-C, then give running requests `drain_s` seconds to finish.
 
-        For signals see `EventBus.run_forever`. Raises what `start` raises.
+        See `EventBus.run_forever` for details of signal handling.
+
+        Raises:
+            ConfigError: No handler is registered.
+            TopologyMismatch: The exchange does not exist.
+            BusUnavailable: The broker is unavailable at startup.
+            AccessRefused: The broker user lacks a required permission.
         """
         with stop_signal() as stopped:
             await self.start()
             await stopped.wait()
-            with suppress(NoSuchChild):  # another task has called `stop` meanwhile
+            with suppress(NoSuchChild):  # Another task may already have called `stop`.
                 await self.stop()
 
     @property
@@ -209,18 +251,18 @@ class RPCServer(Connected, RPCServerOptions):
 
 
 class RequestHandler:
-    """The function behind a service.
+    """The handler of an RPC service, with the codecs for its requests and replies.
 
-    One parameter takes the whole request, decoded as its annotation says: `def area(shape: Rectangle) -> float`.
-    Several, or keyword-only ones, take the fields of the request: `def add(a: int, b: int) -> int`.
+    A single parameter receives the whole request, decoded as its annotated type: `def area(shape: Rectangle) -> float`.
+    Several parameters, or keyword-only parameters, receive the request's fields: `def add(a: int, b: int) -> int`.
 
     Raises:
-        ConfigError: the function cannot be a service.
+        ConfigError: The function is not a valid handler.
     """
 
     def __init__(self, fn: Callable[..., Any], *, by_name: bool) -> None:
         function = Function(fn)
-        function.subject = f"{function.name} cannot be a service"
+        function.subject = f"{function.name} is not a valid RPC handler"
         self.name = function.name
         self.is_async = function.is_async
         self._fn = fn
@@ -229,22 +271,22 @@ class RequestHandler:
         if by_name or len(function.parameters) > 1 or (first and first.kind is first.KEYWORD_ONLY):
             self._takes = Arguments(function)
         elif first is None or first.kind in (first.VAR_POSITIONAL, first.VAR_KEYWORD):
-            raise function.definition_error("it takes no request; give it one parameter, or one for each field")
+            raise function.definition_error("it must have one parameter for the request, or one for each field")
         else:
-            self._takes = Decoder(function, lambda: function.typed("its request", function.hint(first.annotation)))
-        with suppress(NameError):  # the answer is only encoded, so its type may be missing at run time
-            function.typed("its answer", function.hint(function.returns))
-        # Typed calls decode the reply by the return annotation. Other callers choose a type themselves.
+            self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
+        with suppress(NameError):  # The reply is only encoded, so its type need not be defined at run time.
+            function.typed("return value", function.hint(function.returns))
+        # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers choose the type.
         self.result_codec = Decoder(
-            function, lambda: function.typed("its answer", function.hint(function.returns)) if by_name else Any
+            function, lambda: function.typed("return value", function.hint(function.returns)) if by_name else Any
         )
 
     def ready(self) -> None:
-        """Look up the types that the annotations name. Raises `ConfigError`."""
+        """Resolve the handler's parameter annotations. Raises `ConfigError` if they are invalid."""
         self._takes.ready()
 
     def decode(self, args: Raw) -> Callable[[], Any]:
-        """Return the call to make for a request. Raises `WireError` when the request does not fit."""
+        """Bind the handler to a request's arguments. Raises `WireError` if they do not match its signature."""
         try:
             if isinstance(self._takes, Decoder):
                 return partial(self._fn, self._takes.decode(args))
@@ -255,7 +297,12 @@ class RequestHandler:
 
 
 class _Received(Struct, frozen=True):
-    """A request. `at`: by the loop's clock. `unread_s`: how long it may have lain unread in the socket before."""
+    """A request that the server has received.
+
+    Attributes:
+        at: The arrival time, on the event loop's clock.
+        unread_s: How long the request may have been buffered in the socket before it was read.
+    """
 
     delivery: Delivery
     at: float
@@ -263,7 +310,7 @@ class _Received(Struct, frozen=True):
 
 
 class _ServerActor(ConcurrentConsumer):
-    """Takes requests, carries them out, and answers."""
+    """The actor that consumes requests, calls the handler and publishes the replies."""
 
     def __init__(
         self, session: Session, server: RPCServer, handler: RequestHandler, threads: ThreadLimiter, prefetch: int
@@ -294,7 +341,7 @@ class _ServerActor(ConcurrentConsumer):
         self.put(_Received(delivery, now, self._unread_s(now)))
 
     async def monitor(self) -> None:
-        """Notice when the event loop, or the whole process, has stood still."""
+        """Detect stalls of the event loop or of the whole process."""
         while True:
             self._last_tick = self.ctx.now()
             await anyio.sleep(TICK_S)
@@ -316,7 +363,7 @@ class _ServerActor(ConcurrentConsumer):
         try:
             if not await self._execute(received):
                 return await delivery.requeue()
-        except Exception as error:  # a fault of ours: it ends this request, and not the server
+        except Exception as error:  # An internal error fails this request but must not stop the server.
             with suppress(Exception):
                 await self._reject(delivery, error)
         finally:
@@ -324,7 +371,7 @@ class _ServerActor(ConcurrentConsumer):
         return await delivery.ack()
 
     async def _take_slot(self) -> bool:
-        """Wait for a slot. Return false if the server is stopped before there is one."""
+        """Wait for a free slot. Return `False` if the server stops first."""
         if self.is_stopping:
             return False
         try:
@@ -336,10 +383,11 @@ class _ServerActor(ConcurrentConsumer):
         return True
 
     async def _execute(self, received: _Received) -> bool:
-        """Run a request and answer it; return false when it has not begun and the broker should deliver it again.
+        """Run a request and send the reply. Return `False` if the request did not start and should be requeued.
 
-        The broker counts how long a request waits, and drops it after its time; from its arrival on our loop counts.
-        The time at which it was made is of no use: it is by the clock of another machine.
+        The broker expires a request that waits in the queue for longer than its timeout. After delivery, the timeout is
+        measured on this event loop's clock. The request's creation time is ignored, because it comes from another
+        machine's clock.
         """
         delivery, handler = received.delivery, self._handler
         try:
@@ -348,7 +396,7 @@ class _ServerActor(ConcurrentConsumer):
             await self._reject(delivery, error)
             return True
         if received.unread_s >= request.timeout_s and not delivery.redelivered:
-            return False  # its time may be over: the broker knows, and delivers it again if not
+            return False  # The request may have expired. The broker redelivers it only if it has not.
         deadline = received.at + request.timeout_s
         left = deadline - self.ctx.now()
         if left <= 0:
@@ -361,7 +409,7 @@ class _ServerActor(ConcurrentConsumer):
             return True
         slot: ThreadSlot | None = None
         if not handler.is_async:
-            with self.waiting(left) as waiting:  # a thread that outlasted its caller may still have the slot
+            with self.waiting(left) as waiting:  # The thread of a timed-out request may still hold the slot.
                 slot = await self._threads.acquire(self.pool)
             if waiting.cancelled_caught:
                 if not self.is_stopping:
@@ -371,7 +419,7 @@ class _ServerActor(ConcurrentConsumer):
         with handling(request, request.service) as record_error:
             outcome = await self._run(request, self.call_handler(call, slot, deadline - self.ctx.now()))
             if not isinstance(outcome, Raw):
-                record_error(outcome or ErrorInfo(type="CallTimeout", message="the caller's time is over"))
+                record_error(outcome or ErrorInfo(type="CallTimeout", message="the caller's timeout expired"))
         if outcome is None:
             self._dropped(request, "late")
         else:
@@ -393,12 +441,12 @@ class _ServerActor(ConcurrentConsumer):
         try:
             return None if value is TIMED_OUT else Raw(self._handler.result_codec.encode_result(value))
         except BAD_VALUE as error:
-            text = f"{self._handler.name} was carried out, but its answer cannot be sent: {reason(error)}"
+            text = f"{self._handler.name} ran, but its reply cannot be encoded: {reason(error)}"
             self._failed(request, text)
             return ErrorInfo(type=BAD_REPLY, message=text)
 
     async def _reject(self, delivery: Delivery, error: Exception) -> None:
-        """Answer a request that cannot be read; its properties may still name the caller's queue."""
+        """Send an error reply to an unreadable request, using the reply address in its AMQP properties, if any."""
         request = RpcRequest(
             id=delivery.correlation_id or "",
             service=self._server.service,
@@ -415,7 +463,7 @@ class _ServerActor(ConcurrentConsumer):
             await self._send(request, outcome, left)
         except MessageTooLarge as error:
             self._failed(request, f"MessageTooLarge: {error}")
-            text = f"{self._handler.name} was carried out, but its answer is too large"
+            text = f"{self._handler.name} ran, but its reply is too large: {error}"
             with suppress(BusError):
                 await self._send(request, ErrorInfo(type=BAD_REPLY, message=text), left)
         except BusError:
@@ -427,14 +475,14 @@ class _ServerActor(ConcurrentConsumer):
         reply = RpcReply(
             id=request.id,
             value=None if is_error else outcome,
-            error=replace(outcome, traceback=None) if is_error else None,  # the caller may be a stranger
+            error=replace(outcome, traceback=None) if is_error else None,  # The caller may be untrusted.
             server=self._session.name,
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,
         )
         message = Message(encode(reply), type="rpc_reply", correlation_id=request.id, persistent=False)
         timeout = max(left, MIN_REPLY_S)
-        # Not mandatory: a caller that has gone is no error.
+        # The publish is not mandatory, because the caller may already have disconnected.
         await self._session.publish(REPLIES, request.reply_to, message, mandatory=False, timeout=timeout)
 
     def _failed(self, request: RpcRequest, error: str, traceback: str | None = None) -> None:

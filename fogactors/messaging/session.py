@@ -1,12 +1,15 @@
-"""A connection that recovers by itself, and the actors that use it. All patterns of messaging stand on it.
+"""`Session`: a broker connection that reconnects automatically, and the actors that use it.
+
+The event bus, task queues and RPC are all built on a session::
 
     async with Session.open("amqp://shop@rabbitmq1,rabbitmq2/%2Ffog", "shop") as session:
         await session.bus.publish(...)
         ref = await session.start(ChildSpec(id="reader", factory=lambda: Reader(session.bus)))
 
-The supervision tree is `rest_for_one` with the connection first: when that is lost, all actors stop, the connection is
-made again, and the actors start again. Each actor has a supervisor of its own, which retries by itself and reports
-success at once. So an actor that fails (somebody deleted its queue) affects none of the others.
+The supervision tree is `rest_for_one`, with the connection as its first child. When the connection is lost, all actors
+stop, and they restart after it is restored. Each actor has a dedicated supervisor, which reports a restart as
+successful immediately and retries in the background. An actor that fails, for example because its queue was deleted,
+therefore does not affect the others.
 """
 
 from __future__ import annotations
@@ -52,19 +55,19 @@ from fogactors.wire.topology import Exchange, Queue, Topology
 from fogactors.wire.url import MEMORY
 
 ATTEMPT_TIMEOUT_S: Final = 5.0
-"""The longest attempt to connect: a host that drops packets must not take all of the time."""
+"""The timeout for each connection attempt, so that a host that drops packets cannot use up the overall timeout."""
 
 
 @dataclass(eq=False, repr=False)
 class Session:
-    """A connection to a broker, and the actors that use it. Made by `Session.open`.
+    """A broker connection that reconnects automatically, and the actors that use it. Create one with `Session.open`.
 
     Attributes:
-        name: of the connection, as the broker shows it. On `memory://` it is what `kill_connection` takes.
-        bus: the connection.
-        actors: the system in which the actors run.
-        max_body: bytes that a message of the application may have.
-        timings: internal timeouts and intervals, for tests.
+        name: The connection name that the broker shows. With `memory://`, you can pass it to `kill_connection`.
+        bus: The broker connection.
+        actors: The actor system in which the session's actors run.
+        max_body: The maximum size of an application message, in bytes.
+        timings: Internal timeouts and intervals, which tests can override.
     """
 
     name: str
@@ -75,11 +78,18 @@ class Session:
 
     @property
     def events(self) -> Events:
-        """The log events of its actors."""
+        """The source of the telemetry events that the session's actors emit."""
         return self.actors.events
 
     def ref(self, id: str) -> Ref[Any]:  # noqa: A002
-        """Return the ref of the actor with this id, which need not have started yet."""
+        """Return a reference to one of the session's actors, which does not need to be running yet.
+
+        Args:
+            id: The ID in the actor's `ChildSpec`.
+
+        Returns:
+            The actor's reference.
+        """
         return self.actors.ref(f"{self._root.path}/{id}/{id}")
 
     @classmethod
@@ -93,20 +103,24 @@ class Session:
         max_body: int = MAX_BODY,
         events: Events | None = None,
     ) -> AsyncGenerator[Session]:
-        """Connect; on leaving, stop the actors in reverse order and disconnect.
+        """Connect to a broker. On exit, stop the actors in reverse order and disconnect.
 
         Args:
-            broker: a URL, `amqp://user:password@host1,host2/%2Ffog`, or `memory://<name>` for a broker in this process,
-                which all users of the same URL share. Or an open session, which stays open.
-            name: of the connection.
-            timeout: seconds to wait for the broker.
-            max_body: bytes that a message may have.
-            events: gets all log events; without it failures are logged.
+            broker: A broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or an open session. A
+                `memory://<name>` URL selects an in-process broker, which all sessions with that URL share. An open
+                session is yielded unchanged and stays open on exit.
+            name: The connection name that the broker shows.
+            timeout: Seconds to wait for the broker. Defaults to 10.
+            max_body: The maximum size of a message, in bytes. Defaults to 1 MiB.
+            events: The destination for all telemetry events. If it is omitted, failures are logged.
+
+        Yields:
+            The connected session.
 
         Raises:
-            BusUnavailable: there is no broker.
-            AccessRefused: the broker does not know the user or the password.
-            ConfigError: this is no URL.
+            BusUnavailable: No broker was reachable within the timeout.
+            AccessRefused: The broker rejected the username or password.
+            ConfigError: The URL is invalid.
         """
         if isinstance(broker, Session):
             yield broker
@@ -125,20 +139,42 @@ class Session:
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S
     ) -> None:
-        """Publish a message of the application, as `Bus.publish`. Raises `MessageTooLarge` above `max_body`."""
+        """Publish an application message, and wait for the broker to confirm it. See `Bus.publish`.
+
+        Args:
+            exchange: The name of the exchange.
+            key: The routing key.
+            message: The message to publish.
+            mandatory: Whether to raise `Unroutable` if no queue receives the message. Defaults to true.
+            timeout: Seconds to wait for a connection and the confirm. Defaults to 10.
+
+        Raises:
+            MessageTooLarge: The body exceeds `max_body` or the broker's size limit.
+            BusError: The broker is unavailable, or it rejected the message.
+        """
         size = len(message.body)
         if size > self.max_body:
-            text = f"publish to {exchange}, key {key}: the body has {size} bytes, more than {self.max_body}"
-            raise MessageTooLarge(f"{text}; publish a reference to the data instead", unsent=message)
+            text = f"publish to {exchange}, key {key}: the body is {size} bytes and the limit is {self.max_body}"
+            raise MessageTooLarge(f"{text}; increase max_body or [bus] max_body_bytes", unsent=message)
         await self.bus.publish(exchange, key, message, mandatory=mandatory, timeout=timeout)
 
     async def require_exchanges(self, *names: str) -> None:
-        """Check that exchanges with these names exist, of any type. Raises `TopologyMismatch`."""
+        """Check that exchanges exist, regardless of their type.
+
+        Args:
+            *names: The names of the exchanges.
+
+        Raises:
+            TopologyMismatch: An exchange is missing.
+        """
         if missing := await self.bus.check(Topology(exchanges=tuple(Exchange(name, "topic") for name in names))):
             raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
 
     async def ensure_queues(self, routes: TaskRoutes) -> None:
         """Declare the queues of a service or task queue if possible, and otherwise check that they exist.
+
+        Args:
+            routes: The routes of the service or task queue.
 
         Raises:
             TopologyMismatch: A queue is missing or has another type.
@@ -149,26 +185,29 @@ class Session:
             with suppress(AccessRefused):  # Submitters lack this permission, because it implies read access.
                 await self.bus.declare(topology)
                 return
-            fix = f"user {self.bus.user} may not create it; start a worker first"
+            fix = f"user {self.bus.user} lacks permission to create it; start a worker first"
         if missing := await self.bus.check(Topology(queues=tuple(map(Queue, routes.queues)))):
             raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}")
 
     async def start(self, child: ChildSpec, *, timeout: float = 10.0) -> Ref[Any]:
-        """Start an actor that uses the connection, and is started again with it. Return its ref, which stays valid.
+        """Start an actor that uses the connection. The actor is restarted after each reconnect.
 
         Args:
-            child: its specification.
-            timeout: seconds to wait for the connection.
+            child: The actor's specification.
+            timeout: Seconds to wait for a connection. Defaults to 10.
+
+        Returns:
+            A reference to the actor, which stays valid across restarts.
 
         Raises:
-            BusUnavailable: there is no connection.
-            SpecError: the id is taken.
-            Exception: what the first `on_start` raised; the actor is not started again then.
+            BusUnavailable: No connection was available within the timeout.
+            SpecError: The ID is already in use.
+            Exception: Any error from the actor's first `on_start` call. The actor is not restarted in that case.
         """
         with anyio.move_on_after(timeout):
             await self.bus.wait_open()
         if not self.bus.is_open:
-            raise BusUnavailable(f"{self.name}: {child.id} needs the broker, and there is none after {timeout:g} s")
+            raise BusUnavailable(f"{self.name}: cannot start {child.id}: no broker connection after {timeout:g} s")
         spec = _recovering(child.id, child)
         try:
             await self._root.ask(StartChild(spec), timeout=self.timings.supervisor_timeout_s)
@@ -180,23 +219,23 @@ class Session:
         return self.ref(child.id)
 
     async def stop(self, id: str, *, drain_s: float = 0.0) -> None:  # noqa: A002
-        """Stop an actor within its `shutdown_s`; no reconnect starts it again.
+        """Stop an actor within its `shutdown_s`, and remove it so that a reconnect does not restart it.
 
         Args:
-            id: the actor's.
-            drain_s: how many of these seconds it normally needs.
+            id: The ID in the actor's `ChildSpec`.
+            drain_s: Seconds that the actor may need to drain, which are added to this call's timeout. Defaults to 0.
 
         Raises:
-            NoSuchChild: there is no such actor.
+            NoSuchChild: The session has no actor with this ID.
         """
         await self._root.ask(RemoveChild(id), timeout=self.timings.supervisor_timeout_s + drain_s)
 
     async def _undo_start(self, spec: SupervisorSpec) -> None:
-        """Stop a child whose start was cancelled: nobody else would."""
+        """Stop a child whose start was cancelled, which would otherwise keep running without an owner."""
         supervisors = self.actors.supervisors
         root = supervisors.get(self._root.path)
         if root is None or all(each.spec is not spec for each in root.children):
-            return  # the request was refused, or not read yet, and is ignored then
+            return  # The supervisor rejected the request, or has not read it yet and will ignore it.
         starting = supervisors.get(f"{self._root.path}/{spec.id}")
         if starting is not None:
             starting.cancel_start()
@@ -209,12 +248,12 @@ class Session:
 
 
 class Connected:
-    """An object that uses a session inside of `async with`."""
+    """The base class for clients that hold a session while their `async with` block is active."""
 
     _session: Session | None = None
 
     async def _open(self, stack: AsyncExitStack) -> Session:
-        """Return the session. Leaving the stack closes what was opened."""
+        """Open and return the session, and register any cleanup on `stack`."""
         raise NotImplementedError
 
     async def _close(self) -> None:
@@ -222,16 +261,19 @@ class Connected:
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
-        """Connect.
+        """Connect to the broker.
+
+        Returns:
+            This object.
 
         Raises:
-            BusUnavailable: there is no broker.
-            AccessRefused: the broker does not know the user or the password.
-            TopologyMismatch: an exchange or a queue does not exist.
-            ConfigError: a URL is invalid, or the object is open already.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker rejected the username or password.
+            TopologyMismatch: A required exchange or queue does not exist.
+            ConfigError: A URL is invalid, or this object is already open.
         """
         if self._session is not None:
-            raise ConfigError(f"{self!r} is open already; use it, or make another one", code="duplicate")
+            raise ConfigError(f"{self!r} is already open; reuse it or create a new instance", code="duplicate")
         async with AsyncExitStack() as stack:
             self._session = await self._open(stack)
             self._stack = stack.pop_all()
@@ -240,20 +282,24 @@ class Connected:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        """Let running handlers finish, then disconnect."""
+        """Wait for running handlers to finish, then disconnect."""
         try:
-            with anyio.CancelScope(shield=True), suppress(ActorError):  # what remains ends with the session
+            with anyio.CancelScope(shield=True), suppress(ActorError):  # Any remaining actors stop with the session.
                 await self._close()
-        finally:  # also when the caller is cancelled by asyncio itself, which no scope holds up
+        finally:  # This also runs after a native asyncio cancellation, which the shield does not block.
             self._session = None
             suppressed = await self._stack.__aexit__(kind, error, trace)
         return suppressed
 
     @property
     def session(self) -> Session:
-        """The connection. Raises `ConfigError` outside of `async with`."""
+        """The open session.
+
+        Raises:
+            ConfigError: This object is used outside its `async with` block.
+        """
         if self._session is None:
-            raise ConfigError(f"{self!r} is not open; use it inside of `async with`")
+            raise ConfigError(f"{self!r} is not open; use it in an `async with` block")
         return self._session
 
 
@@ -262,7 +308,7 @@ def _id(name: str) -> str:
 
 
 def _recovering(id: str, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
-    """Return a supervisor that waits for an unavailable broker, and retries whatever fails because of it."""
+    """Return a supervisor spec that keeps restarting its children, with backoff, while the broker is unavailable."""
     return SupervisorSpec(
         id=id,
         strategy="rest_for_one",
@@ -275,7 +321,7 @@ def _recovering(id: str, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
 
 
 def _first_cause(error: BaseException) -> BaseException:
-    """Return why the child failed; its supervisor only says that it did not come up."""
+    """Return the error that made a child fail to start, by unwrapping its supervisors' `StartFailed` errors."""
     while isinstance(error, StartFailed) and error.__cause__ is not None:
         error = error.__cause__
     return error

@@ -1,17 +1,17 @@
-"""The actor behind a subscription: takes events from its queue, calls the handler, and settles each event once.
+"""The actor that consumes a subscription's queue, calls the handler and settles each event once.
 
-| what happens | then |
-|---|---|
-| the handler returns | remembered as handled, acked |
-| it was handled before | counted, acked |
-| the handler raises, or runs too long | published to a delay queue for this group alone, acked; at last a dead letter |
-| its data does not match the handler | delayed for another process of the group; a dead letter after `unknown_for_s` |
-| the message is malformed | a dead letter at once |
-| its process crashed with it too often | a dead letter, not run |
+- If the handler returns, the event is recorded as handled and acknowledged.
+- If the event was already handled, it is counted as a duplicate and acknowledged.
+- If the handler raises an exception or times out, the event is published to a delay queue that returns it to this group
+  only, and is then acknowledged. After the last attempt, it is dead-lettered.
+- If the data does not match the handler, the event is delayed so that another process in the group can take it. It is
+  dead-lettered after `unknown_for_s`.
+- If the message is malformed, it is dead-lettered immediately.
+- If processes have crashed too often while holding the event, it is dead-lettered without calling the handler.
 
-When the process is killed between any two steps, the broker delivers the event again. A retry waits at the broker and
-not here, so that a failing event keeps no slot of the others. Without a group there is no queue that outlives the
-connection: then a retry waits here, and an event that is given up is dropped.
+If the process is killed between any two steps, the broker redelivers the event. Retries wait in the broker, so that a
+failing event does not occupy a slot. A subscription without a group has no queue that outlives the connection, so its
+retries wait in this process, and events that fail permanently are dropped.
 """
 
 from __future__ import annotations
@@ -54,13 +54,16 @@ if TYPE_CHECKING:
     from fogactors.messaging.events import EventBus
 
 SUSPECT: Final = 2
-"""After so many deliveries without an end an event is handled alone: it may have crashed its process."""
+"""The number of unsettled deliveries after which an event runs alone, because it may be crashing its process."""
 CRASH_LIMIT: Final = 10
-"""After so many it is given up. A lost connection counts as well; the broker would discard the event after 20."""
+"""The number of unsettled deliveries after which an event is dead-lettered.
+
+Lost connections also count. The broker would discard the event after 20 deliveries.
+"""
 MISMATCH_REPORT_S: Final = 60.0
 """The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
 MAX_SEEN: Final = 100_000
-"""Ids in memory, about 10 MiB. Beyond that the oldest are forgotten early."""
+"""The maximum number of event IDs in memory (about 10 MiB). Above this limit, the oldest IDs are evicted early."""
 STORE_TIMEOUT_S: Final = 0.5
 """The timeout of a duplicate check. It is short because it delays the event."""
 
@@ -68,18 +71,19 @@ STORE_TIMEOUT_S: Final = 0.5
 class Deduplicator:
     """The events that one subscription has handled, used to drop duplicates.
 
-    Memory is enough for a group of one process. Several processes share their events through the store, at two calls
-    per event. An unavailable store lets duplicates through and blocks nothing.
+    An in-memory record is sufficient for a group with one process. Multiple processes share their records through the
+    store, which costs two store calls per event. If the store is unavailable, handling continues and duplicates may get
+    through.
 
     An event is marked only after its handler has returned, because a crash would otherwise lose it. Two copies that
     reach two processes at the same moment are therefore both handled.
 
     Args:
-        name: of the subscription, in the store.
-        window_s: how long an event is remembered; with 0 it is not.
-        store: the store.
-        clock: returns seconds.
-        max_ids: how many events are kept in memory.
+        name: The name that identifies the subscription in the store.
+        window_s: Seconds to remember an event. Use 0 to disable deduplication.
+        store: The shared store, or `None` to use only memory.
+        clock: A function that returns the current time in seconds.
+        max_ids: The maximum number of event IDs to keep in memory.
     """
 
     def __init__(
@@ -102,7 +106,7 @@ class Deduplicator:
         self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s)
 
     async def handled(self, event_id: str) -> bool:
-        """Tell whether this process has handled an event, or another one according to the store."""
+        """Return whether an event was already handled, either by this process or according to the store."""
         self._forget()
         if event_id in self._until:
             return True
@@ -119,14 +123,14 @@ class Deduplicator:
         return False
 
     async def mark(self, event_id: str) -> None:
-        """Remember an event as handled."""
+        """Record an event as handled."""
         self._remember(event_id)
         store, holder = self._store, self._holder.pop(event_id, None)
         if store is not None and holder is not None:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
-        """Forget the claim of an event that was not handled."""
+        """Discard the local record of the claim on an event that was not handled."""
         self._holder.pop(event_id, None)
 
     def _key(self, event_id: str) -> str:
@@ -146,12 +150,16 @@ class Deduplicator:
 
 @dataclass(slots=True)
 class EventStats:
-    """Counts of a subscription in this process since it began.
+    """A subscription's counters, covering this process since it subscribed.
 
     Attributes:
-        full: how often its queue was found full; it is checked every few seconds.
-        abandoned: events that were given up without a dead letter.
-        retries_until: when the last retry that this process has published returns, by the loop's clock.
+        handled: The number of events that were handled successfully.
+        duplicates: The number of duplicates that were dropped.
+        retried: The number of retries that were scheduled.
+        dead_lettered: The number of events that were dead-lettered.
+        abandoned: The number of events that failed permanently and were dropped without a dead letter.
+        full: The number of times that the queue was found full. It is checked every `depth_poll_s` seconds.
+        retries_until: The time, on the event loop's clock, by which all of this process's retries are due.
     """
 
     handled: int = 0
@@ -168,12 +176,23 @@ class Subscription:
     """A subscription created by `EventBus.subscribe`. It outlives its actor, which restarts after each reconnect.
 
     Attributes:
+        bus: The event bus that created the subscription.
+        id: The ID of the subscription's actor.
+        pattern: The pattern that selects the event types.
+        group: The consumer group, or `None` if there is no group.
         queue: The name of the durable queue. If it is empty, the actor opens an exclusive queue.
         is_ours: Whether the bus declares the durable queue.
-        stats: This process's counts since it subscribed.
+        handler: The function that handles each event.
+        data_type: The type of the event's data, or `None` to use the handler's annotation.
+        retry: The retry policy.
+        concurrency: The number of events to handle concurrently.
+        prefetch: The maximum number of events that this process holds.
+        timeout: The time limit for each handler call, in seconds.
+        seen: The record of handled events, which is used to drop duplicates.
+        stats: The subscription's counters for this process.
 
     Raises:
-        ConfigError: The handler does not accept one event, or its data type has no JSON form.
+        ConfigError: The handler does not accept exactly one event, or its data type is not JSON serializable.
     """
 
     bus: EventBus
@@ -202,15 +221,29 @@ class Subscription:
         return f"Subscription(pattern={self.pattern!r}, group={self.group!r})"
 
     async def unsubscribe(self, *, forget: bool = False) -> None:
-        """Stop the subscription; see `EventBus.unsubscribe`."""
+        """Stop the subscription. See `EventBus.unsubscribe`.
+
+        Args:
+            forget: Whether to delete the group's queue and the events in it.
+        """
         await self.bus.unsubscribe(self, forget=forget)
 
     def decode(self, wire: EventMessage) -> Event[Any]:
-        """Return the event as the function takes it. Raises `WireError` when its data is of another type."""
+        """Convert a message to the event that the handler receives.
+
+        Args:
+            wire: The message from the broker.
+
+        Returns:
+            The event, with its data decoded as the handler's data type.
+
+        Raises:
+            WireError: The data does not match that type.
+        """
         try:
             data = self._data.decode(wire.data)
         except BAD_VALUE as error:
-            text = f"event {wire.event_type}: its data does not fit {self.function.name}: {reason(error)}"
+            text = f"event {wire.event_type}: the data does not match handler {self.function.name}: {reason(error)}"
             raise WireError(text) from error
         return Event(
             event_id=wire.event_id,
@@ -225,7 +258,7 @@ class Subscription:
 
 
 class Subscriber(ConcurrentConsumer):
-    """Reads the queue of a subscription for as long as the connection lives."""
+    """The actor that consumes a subscription's queue for the lifetime of one connection."""
 
     def __init__(self, bus: Bus, spec: Subscription, drain_s: float) -> None:
         super().__init__(bus, drain_s)
@@ -244,7 +277,7 @@ class Subscriber(ConcurrentConsumer):
             binding = Binding(exchange, spec.pattern, spec.queue)
             await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
         elif not spec.queue:
-            # With a limit, or a slow subscriber could fill the broker's memory.
+            # Limit the queue length, so that a slow subscriber cannot exhaust the broker's memory.
             name, limit = f"{LIVE_PREFIX}{secrets.token_hex(8)}", self._options.max_length
             self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
         await self.consume(self._queue, self.put, spec.prefetch)
@@ -276,14 +309,14 @@ class Subscriber(ConcurrentConsumer):
                     await slots.enter_async_context(self._slots)
                 await self._handle(delivery, start_by)
         except BusError:
-            pass  # the connection is lost, and the broker delivers the event again
+            pass  # The connection was lost, so the broker will redeliver the event.
 
     async def _handle(self, delivery: Delivery, start_by: float) -> None:
         """Handle and settle an event. Raises `BusError` when it cannot be settled."""
         if self.is_stopping:
             return None
         if not self._spec.queue:
-            await delivery.ack()  # no other process could have it, and while it waits here it must keep no slot
+            await delivery.ack()  # No other process can take it, and a local retry must not use up the prefetch limit.
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
@@ -292,19 +325,19 @@ class Subscriber(ConcurrentConsumer):
             await self._handle_once(delivery, wire, start_by)
         except BusError:
             raise
-        except Exception as error:  # a fault of ours: it ends this event, and not the subscription
+        except Exception as error:  # An internal error fails this event but must not stop the subscription.
             await self._reject(delivery, unhandled(delivery, error, utc_now(), self._options.source))
         return None
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         crashes = delivery.delivery_count or 0
         if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
-            # Only the first: the others may just have been beside it, and are run alone.
+            # Dead-letter only the first such event. Another event may have caused the crashes of the rest.
             self._has_dead_lettered = True
-            error = ErrorInfo(type="WorkerLost", message=f"its process or connection was lost with it {crashes} times")
+            error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
             return await self._fail_permanently(delivery, wire, "worker_lost", error)
         while (other := self._in_progress.get(wire.event_id)) is not None:
-            await other.wait()  # a copy of this event; this one is a duplicate if that succeeds
+            await other.wait()  # Another copy of the event is running. If it succeeds, this copy is a duplicate.
         done = self._in_progress[wire.event_id] = anyio.Event()
         try:
             if await self._spec.seen.handled(wire.event_id):
@@ -317,7 +350,7 @@ class Subscriber(ConcurrentConsumer):
             done.set()
 
     def _start_deadline(self) -> float:
-        """Return when a run must begin at the latest, so that the broker does not take the event back during it."""
+        """Return the latest time at which an attempt can start and still finish before the consumer timeout."""
         return anyio.current_time() + longest_s() - self._spec.timeout
 
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
@@ -328,7 +361,7 @@ class Subscriber(ConcurrentConsumer):
             return await self._republish_unknown(delivery, wire, str(error))
         slot: ThreadSlot | None = None
         if not spec.function.is_async:
-            # A thread that exceeded its time may still have the slot. This wait is no part of the next run's time.
+            # A timed-out thread may still hold the slot. The wait does not count toward this attempt's time limit.
             with self.waiting(start_by - anyio.current_time()) as waiting:
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
@@ -337,8 +370,8 @@ class Subscriber(ConcurrentConsumer):
             try:
                 join(event.correlation_id or event.event_id, event.event_id)
                 if await self.call_handler(partial(spec.handler, event), slot, spec.timeout) is TIMED_OUT:
-                    note = "" if slot is None else "; it is a thread and cannot be stopped, so it may still run"
-                    raise TimeLimitExceeded(f"{spec.function.name} ran longer than {spec.timeout:g} s{note}")
+                    note = "" if slot is None else "; its thread cannot be stopped and may still be running"
+                    raise TimeLimitExceeded(f"{spec.function.name} exceeded its time limit of {spec.timeout:g} s{note}")
             except Skip:
                 pass
             except BaseException as error:
@@ -355,7 +388,7 @@ class Subscriber(ConcurrentConsumer):
         return await self._ack(delivery)
 
     async def _ack(self, delivery: Delivery) -> None:
-        if self._spec.queue:  # otherwise it was acked when it came
+        if self._spec.queue:  # Otherwise the delivery was acknowledged on arrival.
             await delivery.ack()
 
     async def _failed(self, delivery: Delivery, wire: EventMessage, error: BaseException) -> None:
@@ -386,9 +419,11 @@ class Subscriber(ConcurrentConsumer):
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
     async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
-        """Return an event to the group without an attempt: threads that exceeded their time keep all slots here, but
-        another process may have one."""
-        error = TimeLimitExceeded(f"no thread was free for it: calls of {self._spec.function.name} do not end")
+        """Return an event to the group's queue without counting an attempt.
+
+        Timed-out threads occupy all of this process's slots, but another process may have a free one.
+        """
+        error = TimeLimitExceeded(f"no thread is free: earlier calls to {self._spec.function.name} have not returned")
         if not self._spec.queue:
             return await self._fail_permanently(delivery, wire, "time_limit", error_info(error))
         await self._retry_later(delivery, wire, RETRY_STEPS_S[0], wire.attempt)
@@ -414,7 +449,7 @@ class Subscriber(ConcurrentConsumer):
         message = Message(
             body, type=delivery.type, content_type=delivery.content_type, correlation_id=wire.correlation_id
         )
-        # The key is the queue, so that the event returns to this group only.
+        # The routing key is the queue name, so that the event returns to this group only.
         publish = partial(self.bus.publish, retry_exchange(step), self._queue, message)
         await self._publish(publish)
         stats = self._spec.stats
@@ -431,13 +466,13 @@ class Subscriber(ConcurrentConsumer):
             await self._attempt(delivery, wire, start_by)
 
     async def _reject(self, delivery: Delivery, dead_letter: DeadLetter) -> None:
-        """Give up an event that could not be read or handled at all."""
+        """Dead-letter an event that could not be decoded or that caused an internal error."""
         dead_letter.id = f"{dead_letter.id}@{self._queue}"
         await self._dead_letter(delivery, dead_letter, delivery.message_id, "")
 
     async def _fail_permanently(self, delivery: Delivery, wire: EventMessage, reason: Reason, error: ErrorInfo) -> None:
         dead_letter = DeadLetter(
-            id=f"{wire.event_id}@{self._queue}",  # each group has a letter of its own
+            id=f"{wire.event_id}@{self._queue}",  # Each group gets a separate dead letter.
             reason=reason,
             # A replay resets the attempt count and the waiting time.
             body=amend(delivery.body, {"attempt": 1, "unknown_s": 0}, delivery.content_type),

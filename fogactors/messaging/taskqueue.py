@@ -1,4 +1,6 @@
-"""Task queues of an application: work for later, done by handlers in its own processes.
+"""`TaskQueue`: a named queue of background tasks, with handlers that run in the application's processes.
+
+The first block submits a task, and the second runs a worker::
 
     async with TaskQueue("amqp://shop@rabbitmq1/%2Ffog", "research.tasks", store="redis://redis") as queue:
         handle = await queue.submit("research_paper", {"query": "print failures"}, priority=7)
@@ -11,8 +13,8 @@
 
         await queue.run(concurrency=3)
 
-The executor of the tiers runs these tasks, from queues of another name. So the guarantees about crashes, retries, dead
-letters, cancellation and results are the same.
+These tasks use separate queues, but run on the same executor as `@task` functions. They therefore have the same
+guarantees for crashes, retries, dead letters, cancellation and results.
 """
 
 from __future__ import annotations
@@ -60,13 +62,13 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TASK_RETRY: Final = RetryPolicy(attempts=4, first_s=1.0, factor=4.0, max_s=1024.0, jitter=False)
-"""A task is retried after 1, 4, 16, 64, 256 and then every 1,024 s. Its submitter says how often."""
+"""The default retry delays: 1, 4, 16, 64, 256 and then always 1,024 seconds. `max_retries` sets the retry count."""
 UNDO_S: Final = 10.0
-"""How long a failed start may take to stop again, beyond its drain."""
+"""The time allowed for cleaning up after a failed start, in addition to `drain_s`."""
 LEVELS_SINCE: Final = (4, 3)
 MAX_RETRIES: Final = 1_000_000
 TYPE_LIMIT: Final = 200
-"""Bytes. A task's type is the end of a routing key."""
+"""The maximum length of a task type, in bytes. The type is used as the last part of a routing key."""
 CONTROL: Final = "control"
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
@@ -74,16 +76,18 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
 
 @dataclass(eq=False, repr=False)
 class QueueTask(compat.CompatTask, ProgressReporter, Generic[T]):
-    """A task as its handler sees it.
+    """A running task, as passed to a `TaskQueue` handler.
 
     Attributes:
-        task_id: the id that `submit` returned.
-        data: what was submitted, as the type that the handler's annotation says (`task: QueueTask[Paper]`).
-        priority: 0 to 10.
-        retry_count: how often the task has failed before.
-        max_retries: how often it may be retried.
-        submitted: when, in UTC.
-        correlation_id: the conversation that the task belongs to.
+        task_type: The name under which the handler is registered.
+        task_id: The ID that `submit` returned.
+        data: The submitted data, decoded according to the handler's annotation, such as `QueueTask[Paper]`.
+        priority: The priority, from 0 to 10.
+        retry_count: The number of failed attempts so far.
+        max_retries: The maximum number of retries.
+        queue: The name of the task queue.
+        submitted: The time of submission, in UTC.
+        correlation_id: The ID that the task shares with related messages.
     """
 
     data: T
@@ -104,38 +108,40 @@ class QueueTask(compat.CompatTask, ProgressReporter, Generic[T]):
 
 
 class HandlerOptions(TypedDict, total=False):
-    """How a handler is run."""
+    """The options for a task handler."""
 
     retry: RetryPolicy
-    """The delays before retries, by default `TASK_RETRY`. The task's `max_retries` says how many there are."""
+    """The retry delays. Defaults to `TASK_RETRY`. Each task's `max_retries` sets the number of retries."""
     time_limit: float | None
-    """Seconds of one attempt, by default 25 minutes."""
+    """The time limit for each attempt, in seconds. Defaults to 25 minutes."""
     data_type: Any
-    """The type of the task's data, by default what the annotation says."""
+    """The type of the task's data. Defaults to the type in the handler's annotation."""
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class TaskQueueOptions:
-    """The options of a `TaskQueue`, with and without `await`.
+    """The options that the asynchronous and blocking `TaskQueue` classes share.
 
-    Args:
-        exchange: a direct exchange, which must exist.
-        declared: whether the queue is part of the topology, with its plain name and limits of its own. It is not
-            declared here then.
-        priority: how the priorities 0 to 10 are honoured. `"bands"`: in three queues, high (7 to 10), normal (4 to 6)
-            and low (0 to 3). `"levels"`: each strictly before the next, by RabbitMQ from 4.3 on. Submitters and workers
-            must use the same.
-        store: the URL of a Redis (or `memory://`) for results, cancellations and idempotency keys. Without it tasks are
-            run, retried and dead-lettered all the same. With a broker at `memory://` it is the store of that URL.
-        source: the name of this worker or submitter, and of its connection; by default host and process.
-        result_ttl_s: seconds for which results are kept.
-        idempotency_ttl_s: seconds for which a key stands for its task.
-        publish_timeout_s: seconds for one publish, the wait for a connection included.
-        connect_timeout_s: seconds to wait for the broker.
-        max_body: bytes that a task may have.
-        consumer_timeout_s: the broker's; a handler's time limit must be less.
-        unknown_for_s: seconds for which a task waits for a handler that accepts its type and data, before it is a dead
-            letter; by default an hour, and 0 at `memory://`, where there is no other process.
+    Attributes:
+        exchange: An existing exchange through which tasks are routed. Defaults to `taskqueues.topic`.
+        declared: Whether the queue is declared in `actors.toml`. Such a queue has no `work.` prefix and has the limits
+            configured there. `TaskQueue` does not declare it.
+        priority: How priorities are implemented. `"bands"` (the default) uses three queues: high (7 to 10), normal (4
+            to 6) and low (0 to 3). `"levels"` orders tasks strictly by priority and requires RabbitMQ 4.3 or later.
+            Submitters and workers must use the same value.
+        store: The URL of the store (Redis or `memory://`) for results, cancellations and idempotency keys. Without a
+            store, tasks are still run, retried and dead-lettered. With a `memory://` broker, it defaults to that URL.
+        source: The name of this worker or submitter, which also appears in the connection name. Defaults to the
+            hostname and process ID.
+        result_ttl_s: Seconds to keep results. Defaults to 900.
+        idempotency_ttl_s: Seconds to remember an idempotency key. Defaults to one day.
+        publish_timeout_s: The timeout for each publish in seconds, including any wait for a connection. Defaults to 10.
+        connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
+        max_body: The maximum size of a task message, in bytes. Defaults to 1 MiB.
+        consumer_timeout_s: The consumer timeout that is configured on the broker, in seconds. A handler's time limit
+            must be shorter. Defaults to 1,800.
+        unknown_for_s: Seconds that a task waits for a handler that accepts its type and data before it is
+            dead-lettered. Defaults to one hour, or to 0 with a `memory://` broker, which no other process can use.
     """
 
     exchange: str = TASK_QUEUES
@@ -154,16 +160,22 @@ class TaskQueueOptions:
 
 @dataclass(eq=False, repr=False)
 class TaskQueue(Connected, TaskQueueOptions):
-    """A queue of tasks: `async with TaskQueue(url, "research.tasks") as queue`. Submit to it, work on it, or both.
+    """A named task queue, which a program can use to submit tasks, to run them, or both.
 
-    Args:
-        url: `amqp://user:password@host1,host2/%2Ffog`, or `memory://` for a broker in this process.
-        name: the queue's. At the broker it is `work.<name>`, and the same with `.high` and `.low`.
-        events: gets all log events (`TaskStarted`, `TaskRetried`, `TaskDeadLettered` ... of `fogactors.tasks.events`);
-            without it failures are logged.
+    Connect with `async with`. The constructor also accepts the keyword arguments in `TaskQueueOptions`::
+
+        async with TaskQueue(url, "research.tasks", store="redis://redis") as queue:
+            handle = await queue.submit("research_paper", {"query": "print failures"}, priority=7)
+            print(await handle.result(timeout=600))
+
+    Attributes:
+        url: The broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or `memory://` for an in-process broker.
+        name: The queue name. The broker's queues are named `work.<name>`, `work.<name>.high` and `work.<name>.low`.
+        events: The destination for all telemetry events, such as `TaskStarted`, `TaskRetried` and `TaskDeadLettered`
+            from `fogactors.tasks.events`. If it is omitted, failures are logged.
 
     Raises:
-        ConfigError: an option is invalid.
+        ConfigError: An option is invalid.
     """
 
     url: str
@@ -174,12 +186,12 @@ class TaskQueue(Connected, TaskQueueOptions):
         name = self.name
         if not _NAME.fullmatch(name) or name.endswith((".high", ".low")):
             raise ConfigError(
-                f"{name!r:.120} cannot be a task queue: use letters, digits and . _ : - (at most 100), "
-                "and do not end with .high or .low, which are its bands",
+                f"invalid task queue name {name!r:.120}: use 1 to 100 letters, digits and . _ : -, starting with a "
+                "letter or digit; the suffixes .high and .low are reserved for priority queues",
                 code="invalid_name",
             )
         if self.priority not in ("bands", "levels"):
-            raise ConfigError(f"{name}: priority is 'bands' or 'levels', not {self.priority!r}")
+            raise ConfigError(f"{name}: priority must be 'bands' or 'levels', not {self.priority!r}")
         is_embedded = self.url.startswith(MEMORY)
         if self.unknown_for_s is None:
             self.unknown_for_s = 0.0 if is_embedded else UNKNOWN_FOR_S
@@ -187,7 +199,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             raise ConfigError(f"{name}: unknown_for_s must be from 0 to {MAX_DELAY_S:.0f} s, not {self.unknown_for_s}")
         for option in ("result_ttl_s", "idempotency_ttl_s"):
             if not 0 < (seconds := getattr(self, option)) < math.inf:
-                raise ConfigError(f"{name}: {option} must be a number of seconds above 0, not {seconds}")
+                raise ConfigError(f"{name}: {option} must be a positive, finite number of seconds, not {seconds}")
         if self.store is None and is_embedded:
             self.store = self.url
         self._routes = TaskRoutes((name,), name, self.exchange, self.declared, self.priority == "levels")
@@ -199,12 +211,12 @@ class TaskQueue(Connected, TaskQueueOptions):
         return f"<TaskQueue {self.name}>"
 
     async def _open(self, stack: AsyncExitStack) -> Session:
-        # Not in `__post_init__`, because the process may have been forked since.
+        # This is not done in `__post_init__`, because the process may have forked since then.
         self.source = self.source or f"{socket.gethostname()}-{os.getpid()}"
         client_name = f"{self.source}-{self.name}"
         self._store: Store = create_store(self.store, client_name) or Storeless(self.name)
         stack.push_async_callback(close_store, self._store)
-        self._has_history = not self._store.transport.is_local  # no console can read a store in this process
+        self._has_history = not self._store.transport.is_local  # The console cannot read an in-process store.
         opened = Session.open(
             self.url, client_name, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )
@@ -212,7 +224,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         await session.require_exchanges(self.exchange)
         if self._routes.levels and (found := session.bus.version) < LEVELS_SINCE:
             raise ConfigError(
-                f"{self.name}: priority='levels' needs RabbitMQ 4.3, and this is {found[0]}.{found[1]}; use 'bands'"
+                f"{self.name}: priority='levels' requires RabbitMQ 4.3 or later, not {found[0]}.{found[1]}; use 'bands'"
             )
         await session.ensure_queues(self._routes)
         submitter = Submitter(
@@ -235,8 +247,12 @@ class TaskQueue(Connected, TaskQueueOptions):
 
     @property
     def submitter(self) -> Submitter:
-        """The submitter behind `submit`. Raises `ConfigError` outside of `async with`."""
-        _ = self.session  # raises when it is not open
+        """The underlying `Submitter`.
+
+        Raises:
+            ConfigError: The queue is used outside its `async with` block.
+        """
+        _ = self.session  # This raises `ConfigError` if the queue is not open.
         return self._submitter
 
     # -- submitting
@@ -255,28 +271,33 @@ class TaskQueue(Connected, TaskQueueOptions):
         idempotency_key: str | None = None,
         correlation_id: str | None = None,
     ) -> Handle[Any]:
-        """Publish a task; return when the broker has it. The handle is the task's id as text, with methods.
+        """Submit a task, and wait for the broker to confirm it.
 
         Args:
-            task_type: the type of the task; its handler is registered for it.
-            data: whatever has a JSON form: a dict, a dataclass, a msgspec `Struct`; `{}` by default.
-            priority: 0 to 10; higher ones are done first.
-            max_retries: how often the task is retried when it fails.
-            delay: seconds before which it does not start, give or take one.
-            time_limit: seconds of one attempt; by default the handler's.
-            deadline: seconds within which it must start; later it is not run.
-            idempotency_key: the first submit with a key makes the task. Later ones of the same type, from any process
-                and within `idempotency_ttl_s`, return its handle, whatever their data is. It needs the store.
-            correlation_id: the conversation; by default that of the event, call or task whose handler submits this, and
-                otherwise the task's own id.
+            task_type: The task type, which selects the handler.
+            data: The JSON-serializable payload, such as a dict, dataclass or msgspec `Struct`. Defaults to `{}`.
+            priority: The priority, from 0 to 10. Tasks with a higher priority start first. Defaults to 5.
+            max_retries: The maximum number of retries if the task fails. Defaults to 3.
+            delay: Seconds to wait before the task can start, accurate to about one second.
+            time_limit: The time limit for each attempt, in seconds. Defaults to the handler's time limit.
+            deadline: Seconds within which the task must start. Otherwise it expires without running.
+            idempotency_key: A key that prevents duplicate tasks. For `idempotency_ttl_s` seconds, submitting the same
+                task type and key from any process returns the first task's handle, even if the data differs. This
+                requires a store.
+            correlation_id: The ID that related messages share. Defaults to the correlation ID of the event, call or
+                task that is being handled, or otherwise to the new task's ID.
+
+        Returns:
+            The task's handle, which is a `str` subclass whose value is the task ID.
 
         Raises:
-            ConfigError: an argument is invalid, or there is no store for the key.
-            WireError: the data has no JSON form.
-            QueueFull, MessageTooLarge: the broker does not take it.
-            StoreUnavailable: the store does not answer, and there is a key; nothing was published.
-            BusUnavailable: there is no broker, but the task may have arrived. With an `idempotency_key` it can be
-                submitted again without harm.
+            ConfigError: An argument is invalid, or an idempotency key was given but the queue has no store.
+            WireError: The data is not JSON serializable.
+            QueueFull: The queue is full.
+            MessageTooLarge: The message exceeds `max_body` or the broker's size limit.
+            StoreUnavailable: An idempotency key was given, but the store is unavailable. Nothing was published.
+            BusUnavailable: The broker is unavailable. It may still have received the task. If the task has an
+                `idempotency_key`, it is safe to submit it again.
         """
         check_task_type(task_type)
         if not 0 <= max_retries <= MAX_RETRIES:
@@ -284,8 +305,8 @@ class TaskQueue(Connected, TaskQueueOptions):
         try:
             raw = Raw(b"{}" if data is None else to_json(data))
         except BAD_VALUE as error:
-            raise WireError(f"task {task_type}: its data has no JSON form: {reason(error)}") from error
-        TaskOptions(delay_s=delay, time_limit=time_limit, deadline_s=deadline)  # checks them
+            raise WireError(f"task {task_type}: the data is not JSON serializable: {reason(error)}") from error
+        TaskOptions(delay_s=delay, time_limit=time_limit, deadline_s=deadline)  # The constructor validates the values.
         handle = await self.submitter.submit_raw(
             task_type,
             raw,
@@ -301,33 +322,93 @@ class TaskQueue(Connected, TaskQueueOptions):
         return handle.of(self)
 
     def handle(self, task_id: str) -> Handle[Any]:
-        """Return the handle of a task that was submitted elsewhere or earlier."""
+        """Return a handle for an existing task, which any process may have submitted.
+
+        Args:
+            task_id: The task ID. This method does not check that the task exists.
+
+        Returns:
+            A handle for retrieving the task's result, checking its status or cancelling it.
+        """
         return Handle(task_id, None, self)
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
-        """Wait for the end of a task; see `Handle.outcome`."""
+        """Wait for a task to finish, and return its outcome. See `Handle.outcome`.
+
+        Args:
+            task_id: The task ID.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The task's final state, with its value or error. A failed task does not raise an exception.
+
+        Raises:
+            ResultTimeout: The task did not finish in time, or the store was unavailable.
+            SubmitterClosed: The connection was closed during the wait.
+            ConfigError: The queue has no store or is not open.
+        """
         if self.store is None:
-            raise ConfigError(f"{self.name}: results are kept nowhere, because {NO_STORE}")
+            raise ConfigError(f"task queue {self.name} does not keep results: {NO_STORE}")
         return await self.submitter.wait(task_id, timeout)
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        """End a task as `cancelled`; see `Handle.cancel`."""
+        """Cancel a queued or running task. This requires a store. See `Handle.cancel`.
+
+        Args:
+            task_id: The task ID.
+            name: The task name to record in the result. Empty by default.
+
+        Returns:
+            The task's state after the request, and whether a worker was holding the task.
+
+        Raises:
+            StoreUnavailable: The cancellation could not be recorded.
+            BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
+        """
         return await self.submitter.cancel(task_id, name=name)
 
     async def where(self, task_id: str) -> TaskStatus:
-        """Return where a task is; see `Handle.status`."""
+        """Return the status of a task. See `Handle.status`.
+
+        Args:
+            task_id: The task ID.
+
+        Returns:
+            The task's state, worker and progress.
+
+        Raises:
+            StoreUnavailable: No worker is holding the task, and the store is unavailable.
+            BusUnavailable: The task has no result, and the workers could not be queried.
+        """
         return await self.submitter.where(task_id)
 
     async def size(self) -> int:
-        """Return how many tasks wait, without delayed ones and those that a worker has fetched. Raises
-        `BusUnavailable`."""
+        """Count the queued tasks.
+
+        Returns:
+            The number of queued tasks, excluding delayed tasks and tasks that a worker has already fetched.
+
+        Raises:
+            BusUnavailable: The broker is unavailable.
+        """
         return sum([(await self.session.bus.inspect(queue)).ready for queue in self._routes.queues])
 
-    # -- working
+    # -- running tasks
 
     def handler(self, task_type: str, **options: Unpack[HandlerOptions]) -> Callable[[F], F]:
-        """Register a function as a decorator: `@queue.handler("report")`; see `register_handler`."""
-        check_task_type(task_type)  # now: a bare `@queue.handler` would register nothing
+        """Return a decorator that registers a task handler, as in `@queue.handler("report")`.
+
+        Args:
+            task_type: The task type to handle.
+            **options: `retry`, `time_limit` and `data_type`. See `register_handler`.
+
+        Returns:
+            A decorator that registers the function and returns it unchanged.
+
+        Raises:
+            ConfigError: The task type is invalid.
+        """
+        check_task_type(task_type)  # Check now, because a bare `@queue.handler` would silently register nothing.
 
         def register(fn: F) -> F:
             self.register_handler(task_type, fn, **options)
@@ -344,59 +425,63 @@ class TaskQueue(Connected, TaskQueueOptions):
         time_limit: float | None = None,
         data_type: Any = None,
     ) -> None:
-        """Let a function do the tasks of a type. It may be called more than once for a task.
+        """Register the handler for a task type. The handler may be called more than once for the same task.
 
-        When it raises, the task is retried, and at last a dead letter. `RetryableError("...", delay=30)` asks for a
-        delay, `PermanentError` gives up at once, `Skip` ends the task as done.
+        If the handler raises an exception, the task is retried up to `max_retries` times and then dead-lettered. The
+        handler can raise `RetryableError("...", delay=30)` to choose the retry delay, `PermanentError` to fail without
+        a retry, or `Skip` to finish the task successfully.
 
         Args:
-            task_type: the type.
-            handler: `async`, or a plain function, which runs in a thread. It takes one `QueueTask`, and what it returns
-                is the result.
-            retry, time_limit, data_type: See `HandlerOptions`.
+            task_type: The task type to handle.
+            handler: A function that receives a `QueueTask` and returns the task's result. A synchronous function runs
+                in a thread.
+            retry: The retry delays. Defaults to `TASK_RETRY`. Each task's `max_retries` sets the number of retries.
+            time_limit: The time limit for each attempt, in seconds. Defaults to 25 minutes.
+            data_type: The type of the task's data. Defaults to the type in the handler's annotation.
 
         Raises:
-            ConfigError: the function cannot handle tasks, or the type has a handler.
+            ConfigError: An argument is invalid, or the task type already has a handler.
         """
         check_task_type(task_type)
         if task_type in self._handlers.names():
-            raise ConfigError(f"{self.name} has a handler of {task_type} already; a type has one", code="duplicate")
+            raise ConfigError(f"{self.name} already has a handler for task type {task_type}", code="duplicate")
         if time_limit is not None and not 0 < time_limit <= longest_s(self.consumer_timeout_s):
             raise ConfigError(
-                f"{self.name}: the time limit of {task_type} must be above 0 and at most "
+                f"{self.name}: time_limit for {task_type} must be greater than 0 and at most "
                 f"{longest_s(self.consumer_timeout_s):g} s because of the broker's consumer timeout, not {time_limit}"
             )
         settings = TaskOptions(retry=retry, time_limit=time_limit)
         self._handlers.add(_Handler(task_type, handler, data_type, settings, self.name))
 
     async def start(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
-        """Begin to work; return when the worker runs.
+        """Start a worker in the background, and return once it is running.
 
         Args:
-            concurrency: tasks that run at the same time.
-            prefetch: tasks of each priority that this process holds, running ones included; by default `concurrency`.
-                One that is held but cannot start waits here, even when another worker is idle.
-            drain_s: seconds that running tasks may take after a stop.
+            concurrency: The number of tasks to run concurrently. Defaults to 1.
+            prefetch: The maximum number of tasks of each priority that this process holds, including running tasks.
+                Defaults to `concurrency`. A prefetched task waits in this process even if another worker is idle.
+            drain_s: Seconds to wait for running tasks when the worker stops. Defaults to 20.
 
         Raises:
-            ConfigError: there is no handler, or an argument is invalid.
-            SpecError: it works already.
-            BusUnavailable, AccessRefused: as `Session.start`.
+            ConfigError: No handler is registered, or an argument is invalid.
+            SpecError: The worker is already running.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker user lacks a required permission.
         """
         prefetch = concurrency if prefetch is None else prefetch
         if not 1 <= concurrency <= prefetch <= 10_000:
             raise ConfigError(
-                f"{self.name}: 1 <= concurrency <= prefetch <= 10,000 must hold, not {concurrency} and {prefetch}"
+                f"{self.name}: expected 1 <= concurrency <= prefetch <= 10,000, got {concurrency} and {prefetch}"
             )
         if not 0 <= drain_s < math.inf:
-            raise ConfigError(f"{self.name}: drain_s must be 0 or more and finite, not {drain_s}")
+            raise ConfigError(f"{self.name}: drain_s must be finite and at least 0, not {drain_s}")
         if not self._handlers.names():
-            raise ConfigError(f"{self.name} has no handler; give it one with @queue.handler('type')")
+            raise ConfigError(f"{self.name} has no handler; register one with @queue.handler('type')")
         for handler in self._handlers.definitions():
             handler.ready()
         session = self.session
         if self._is_running:
-            raise SpecError(f"{self.name} is worked on already; one task queue works once", code="duplicate")
+            raise SpecError(f"the worker for {self.name} is already running; call stop() first", code="duplicate")
         config = ExecutorConfig(
             node=self.source,
             tier=self.name,
@@ -420,7 +505,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         )
         self._is_running, self._drain_s = True, drain_s
         try:
-            for child in (control, executor):  # in this order, so that each running task can be found and cancelled
+            for child in (control, executor):  # `control` starts first, so that every running task can be cancelled.
                 await session.start(child, timeout=self.connect_timeout_s)
         except BaseException:
             with anyio.move_on_after(UNDO_S + drain_s, shield=True):
@@ -428,24 +513,32 @@ class TaskQueue(Connected, TaskQueueOptions):
             raise
 
     async def stop(self) -> None:
-        """Stop working. Running tasks may finish within `drain_s`; the rest goes back uncounted. Does nothing when it
-        does not work."""
+        """Stop the worker, if it is running.
+
+        Running tasks have `drain_s` seconds to finish. The remaining tasks are requeued without counting an attempt.
+        """
         if self._is_running and self._session is not None:
-            try:  # `control` last: tasks can be found and cancelled while the worker drains
+            try:  # `control` stops last, so that tasks can be inspected and cancelled while the worker drains.
                 await self._remove(EXECUTOR)
             finally:
                 await self._remove(CONTROL)
-        self._is_running = False  # not earlier, so that a stop that was cancelled can be repeated
+        self._is_running = False  # This is reset last, so that a cancelled `stop` can be called again.
 
     async def _remove(self, id_: str) -> None:
         if self._session is not None:
-            with suppress(NoSuchChild):  # another call was quicker
+            with suppress(NoSuchChild):  # A concurrent call may already have stopped the actor.
                 await self._session.stop(id_, drain_s=self._drain_s)
 
     async def run(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
-        """Work until SIGTERM or Ctrl-C, then let running tasks finish within `drain_s`, and return.
+        """Run a worker until SIGTERM or Ctrl-C, then wait for running tasks and return.
 
-        For signals see `EventBus.run_forever`. Arguments and errors are those of `start`.
+        See `EventBus.run_forever` for details of signal handling. This method raises the same errors as `start`.
+
+        Args:
+            concurrency: The number of tasks to run concurrently. Defaults to 1.
+            prefetch: The maximum number of tasks of each priority that this process holds, including running tasks.
+                Defaults to `concurrency`.
+            drain_s: Seconds to wait for running tasks after the signal. Defaults to 20.
         """
         with stop_signal() as stopped:
             await self.start(concurrency=concurrency, prefetch=prefetch, drain_s=drain_s)
@@ -458,19 +551,19 @@ def _single_tier(name: str, slots: int) -> Tiers:
 
 
 def check_task_type(task_type: str) -> None:
-    """Check the type of a task. Raises `ConfigError`."""
+    """Raise `ConfigError` if a task type is invalid."""
     if not isinstance(task_type, str):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ConfigError(
-            f"the type of a task is text, as in `@queue.handler('report')`, not {task_type!r}", code="invalid_name"
+            f"the task type must be a string, as in `@queue.handler('report')`, not {task_type!r}", code="invalid_name"
         )
     if not task_type or len(task_type.encode()) > TYPE_LIMIT or any(each.isspace() for each in task_type):
         raise ConfigError(
-            f"the type of a task is a word of at most {TYPE_LIMIT} bytes, not {task_type!r:.60}", code="invalid_name"
+            f"invalid task type {task_type!r:.60}: use 1 to {TYPE_LIMIT} bytes without whitespace", code="invalid_name"
         )
 
 
 class Handlers(Registry):
-    """The handlers of a queue by task type."""
+    """A registry of a queue's handlers, keyed by task type."""
 
     def __init__(self, queue: str) -> None:
         super().__init__()
@@ -479,18 +572,18 @@ class Handlers(Registry):
     def _unknown(self, name: str) -> UnknownTask:
         known = ", ".join(self.names()) or "none"
         return UnknownTask(
-            f"the worker of {self._queue} has no handler of {name!r} (it has: {known}); every worker of a queue needs "
-            "all of its types"
+            f"the worker for {self._queue} has no handler for {name!r} (registered: {known}); every worker must handle "
+            "all of the queue's task types"
         )
 
 
 class _Handler(TaskDef[[QueueTask[Any]], Any]):
-    """A handler in the form that the executor runs: a function of one task."""
+    """An adapter that presents a `QueueTask` handler to the executor as a task definition."""
 
     def __init__(
         self, task_type: str, fn: Callable[[Any], Any], data_type: Any, settings: TaskOptions, queue: str
     ) -> None:
-        # Without the parent's `__init__`, which takes the function's parameters for the task's arguments.
+        # Skip `TaskDef.__init__`, which would treat the function's parameters as the task's arguments.
         function = Function(fn)
         function.subject = f"{function.name} cannot handle tasks"
         self.name = task_type
@@ -511,7 +604,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
         try:
             return (self._data.decode(raw),), {}
         except BAD_VALUE as error:
-            text = f"task {self.name}: its data does not fit {self.qualname}: {reason(error)}"
+            text = f"task {self.name}: the data does not match handler {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -1,7 +1,7 @@
 """The HTTP server for probes and metrics.
 
 It has a dedicated thread and event loop, so it responds even while the main loop is blocked. Its clients never log in,
-so the limits of `fogactors.listener` apply until their connection closes, after one request.
+so the pre-login limits of `fogactors.listener` always apply. Each connection is closed after one request.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class HttpServer:
-    """A running server for requests without a body.
+    """An HTTP server that starts when it is created. It does not support request bodies.
 
     Args:
-        host: the address to listen on.
-        port: the port to listen on. 0 selects a free port, which is reported in `address`.
-        handler: the class to instantiate for each request.
-        name: the name of the thread.
+        host: The address to listen on.
+        port: The port to listen on. 0 selects a free port, which is reported in `address`.
+        handler: The class to instantiate for each request.
+        name: The name of the server thread.
 
     Raises:
-        OSError: the address is in use or not available.
+        OSError: The address is in use or not available.
     """
 
     def __init__(self, host: str, port: int, handler: type[Handler], name: str) -> None:

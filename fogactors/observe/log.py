@@ -1,4 +1,4 @@
-"""The log of a worker process."""
+"""Logging setup for workers and CLI commands."""
 
 from __future__ import annotations
 

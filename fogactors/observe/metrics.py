@@ -1,6 +1,6 @@
-"""`/metrics`: the reports of all processes as series of Prometheus.
+"""The `/metrics` endpoint, which exposes the reports of all processes as Prometheus time series.
 
-`docs/metrics.md` has a table of every series; a test compares the two.
+`docs/metrics.md` lists every series, and a test checks that the list matches this module.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ TIER: Final = (*PROCESS, "tier")
 QUEUE: Final = (*TIER, "priority")
 
 _NODE_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
-    ("cpu_percent", "Of all its cores, since its last report", lambda report: report.cpu_percent),
-    ("load1", "Load average of a minute", lambda report: report.load1),
-    ("clock_skew_seconds", "Its clock is ahead of the store's", lambda report: report.clock_skew_s),
-    ("memory_bytes", "What the node has", lambda report: report.memory_total_mb * MIB),
-    ("memory_used_bytes", "What is not available", lambda report: report.memory_used_mb * MIB),
+    ("cpu_percent", "CPU usage across all cores since the last report", lambda report: report.cpu_percent),
+    ("load1", "One-minute load average", lambda report: report.load1),
+    ("clock_skew_seconds", "How far the node's clock is ahead of the store's", lambda report: report.clock_skew_s),
+    ("memory_bytes", "Total memory of the node", lambda report: report.memory_total_mb * MIB),
+    ("memory_used_bytes", "Memory in use (total minus available)", lambda report: report.memory_used_mb * MIB),
 )
 _TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = (
-    ("cpu_cores", "What the tier's tasks share", lambda load: load.cpu),
-    ("cpu_used_cores", "What is taken of it", lambda load: load.cpu_used),
-    ("memory_bytes", "What the tier's tasks share", lambda load: load.memory_mb * MIB),
-    ("memory_used_bytes", "What is taken of it", lambda load: load.memory_used_mb * MIB),
-    ("running_tasks", "Tasks that run", lambda load: load.running),
-    ("waiting_tasks", "Tasks in hand that wait for room", lambda load: load.waiting),
+    ("cpu_cores", "CPU cores shared by the tier's tasks", lambda load: load.cpu),
+    ("cpu_used_cores", "CPU cores reserved by the tier's running tasks", lambda load: load.cpu_used),
+    ("memory_bytes", "Memory shared by the tier's tasks", lambda load: load.memory_mb * MIB),
+    ("memory_used_bytes", "Memory reserved by the tier's running tasks", lambda load: load.memory_used_mb * MIB),
+    ("running_tasks", "Tasks that are currently running", lambda load: load.running),
+    ("waiting_tasks", "Received tasks that are waiting for a free slot", lambda load: load.waiting),
 )
 
 
 class ReportsCollector(Collector):
-    """Makes all series anew at each scrape, so that a process that is gone leaves none.
+    """A collector that rebuilds all series on each scrape, so that a process leaves no stale series when it exits.
 
-    A process has all its series from its first report on, with 0 where nothing happened yet: Prometheus' `increase()`
-    does not count the first value of a series, so an alarm would miss the first event.
+    All of a process's series exist from its first report, with 0 as the default value. Prometheus's `increase()`
+    ignores the first value of a series, so an alert would otherwise miss the first event.
     """
 
     def __init__(self, reports: Reports) -> None:
@@ -63,17 +63,17 @@ class ReportsCollector(Collector):
         yield from _processes(alive)
         yield from _tiers(alive)
         yield from _queues(alive)
-        age = GaugeMetricFamily("fogactors_report_age_seconds", "Since the last report", labels=PROCESS)
+        age = GaugeMetricFamily("fogactors_report_age_seconds", "Time since the process's last report", labels=PROCESS)
         for seen in alive:
             age.add_metric(seen.labels, self._reports.age_s(seen))
-        taken = CounterMetricFamily("fogactors_sink_reports", "Reports that came to this sink", labels=("outcome",))
+        taken = CounterMetricFamily("fogactors_sink_reports", "Reports received by this sink", labels=("outcome",))
         for outcome, count in self._reports.counts.items():
             taken.add_metric((outcome,), count)
         yield from (age, taken)
 
 
 def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
-    # Several processes of a node report its load and the same queues: the last report is right.
+    # Several processes can report on the same node or queue. The most recent report takes precedence.
     in_time = sorted(alive, key=lambda seen: seen.at)
     nodes = {seen.report.node: seen.report for seen in in_time}
     queues = {queue: ready for seen in in_time for queue, ready in seen.process.queues.items()}
@@ -82,27 +82,27 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
         for node, report in sorted(nodes.items()):
             family.add_metric((node,), value(report))
         yield family
-    depth = GaugeMetricFamily("fogactors_queue_messages", "Messages that wait", labels=("queue",))
+    depth = GaugeMetricFamily("fogactors_queue_messages", "Messages waiting in the queue", labels=("queue",))
     for queue, ready in sorted(queues.items()):
         depth.add_metric((queue,), ready)
     yield depth
 
 
 def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
-    resident = GaugeMetricFamily("fogactors_process_resident_bytes", "Memory of the process", labels=PROCESS)
+    resident = GaugeMetricFamily("fogactors_process_resident_bytes", "Resident memory of the process", labels=PROCESS)
     unavailable = GaugeMetricFamily(
-        "fogactors_store_unavailable", "1: Redis is unavailable to the process", labels=PROCESS
+        "fogactors_store_unavailable", "1 while the process cannot reach the store", labels=PROCESS
     )
-    stopped = GaugeMetricFamily("fogactors_process_stopped", "1: it was stopped in order", labels=PROCESS)
-    blocks = CounterMetricFamily("fogactors_loop_blocks", "Times that the event loop was blocked", labels=PROCESS)
-    restarts = CounterMetricFamily("fogactors_actor_restarts", "Incarnations after the first", labels=PROCESS)
-    duplicates = CounterMetricFamily("fogactors_duplicate_results", "Ends of tasks that had ended", labels=PROCESS)
-    dead_letters = CounterMetricFamily("fogactors_dead_letters", "Given up on", labels=(*PROCESS, "reason"))
-    dropped = CounterMetricFamily("fogactors_runs_dropped", "Due times without a run", labels=(*PROCESS, "reason"))
+    stopped = GaugeMetricFamily("fogactors_process_stopped", "1 if the process shut down normally", labels=PROCESS)
+    blocks = CounterMetricFamily("fogactors_loop_blocks", "Number of times the event loop was blocked", labels=PROCESS)
+    restarts = CounterMetricFamily("fogactors_actor_restarts", "Actor restarts", labels=PROCESS)
+    duplicates = CounterMetricFamily("fogactors_duplicate_results", "Results discarded as duplicates", labels=PROCESS)
+    dead_letters = CounterMetricFamily("fogactors_dead_letters", "Dead-lettered messages", labels=(*PROCESS, "reason"))
+    dropped = CounterMetricFamily("fogactors_runs_dropped", "Dropped scheduled runs", labels=(*PROCESS, "reason"))
     conditions = GaugeMetricFamily(
-        "fogactors_cluster_conditions", "How many such conditions are seen", labels=(*PROCESS, "condition")
+        "fogactors_cluster_conditions", "Number of active cluster conditions by type", labels=(*PROCESS, "condition")
     )
-    exits = CounterMetricFamily("fogactors_broker_exits", "Servers that ended by themselves", labels=PROCESS)
+    exits = CounterMetricFamily("fogactors_broker_exits", "Unexpected exits of the RabbitMQ server", labels=PROCESS)
     for seen in alive:
         if seen.report.role == SENTINEL:
             for condition in get_args(ClusterCondition):
@@ -134,13 +134,13 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
     def counter(name: str, description: str, *more: str) -> CounterMetricFamily:
         return CounterMetricFamily(f"fogactors_{name}", description, labels=(*QUEUE, *more))
 
-    started = counter("tasks_started", "Attempts that started")
-    finished = counter("tasks_finished", "Tasks that reached their end", "state")
-    retried = counter("tasks_retried", "Attempts that failed with another to follow")
-    requeued = counter("tasks_requeued", "Tasks that went back to their queue, uncounted")
-    crashed = counter("worker_crashes", "Worker processes that died in the middle of a task")
-    wait = HistogramMetricFamily("fogactors_task_wait_seconds", "From ready to started", labels=QUEUE)
-    run = HistogramMetricFamily("fogactors_task_run_seconds", "Of the last attempt", labels=QUEUE)
+    started = counter("tasks_started", "Attempts started")
+    finished = counter("tasks_finished", "Tasks that reached a final state", "state")
+    retried = counter("tasks_retried", "Failed attempts that will be retried")
+    requeued = counter("tasks_requeued", "Tasks returned to their queue without using up an attempt")
+    crashed = counter("worker_crashes", "Worker processes that died while running a task")
+    wait = HistogramMetricFamily("fogactors_task_wait_seconds", "Time that a ready task waited to start", labels=QUEUE)
+    run = HistogramMetricFamily("fogactors_task_run_seconds", "Duration of a task's last attempt", labels=QUEUE)
     for seen in alive:
         for queue in seen.process.queue_totals:
             labels = (*seen.labels, queue.tier, queue.priority)
@@ -156,7 +156,7 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
 
 
 def _buckets(bounds_s: list[float], histogram: Histogram) -> list[tuple[str, float]]:
-    """Return the histogram as Prometheus has it: each bucket counts those before it as well."""
+    """Convert a histogram to the cumulative buckets that Prometheus expects."""
     buckets: list[tuple[str, float]] = []
     total = 0
     for bound, count in zip((*(f"{each:g}" for each in bounds_s), "+Inf"), histogram.counts, strict=True):
@@ -166,10 +166,10 @@ def _buckets(bounds_s: list[float], histogram: Histogram) -> list[tuple[str, flo
 
 
 def serve_metrics(host: str, port: int, reports: Reports) -> HttpServer:
-    """Serve `/metrics` from a thread; `port` 0 takes any free port.
+    """Serve `/metrics` from a thread. If `port` is 0, a free port is selected.
 
     Raises:
-        ConfigError: the port is taken, or may not be used.
+        ConfigError: The address is in use or not available.
     """
 
     class ReportsHandler(Handler, MetricsHandler):
@@ -179,5 +179,5 @@ def serve_metrics(host: str, port: int, reports: Reports) -> HttpServer:
     try:
         return HttpServer(host, port, ReportsHandler, "fogactors metrics")
     except OSError as error:
-        text = f"[metrics] host = {host!r}, port = {port}: cannot be listened on: {error.strerror or error}"
+        text = f"cannot listen on [metrics] host = {host!r}, port = {port}: {error.strerror or error}"
         raise ConfigError(text) from error

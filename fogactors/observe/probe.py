@@ -1,7 +1,7 @@
-"""The probes `/livez` and `/readyz`, on a port of their own.
+"""The `/livez` and `/readyz` health probes, served on a dedicated port.
 
-A separate thread responds, so that a blocked event loop can be reported. The loop records its health twice a second,
-and the thread reads the latest record.
+A separate thread handles the requests, so that it can report a blocked event loop. The loop records its health twice a
+second, and the thread reads the latest record.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.health import Health
 
 TICK_S: Final = 0.5
-"""Seconds between two health records, and so the maximum age of a response."""
+"""Seconds between health checks, which is also the maximum age of the data in a response."""
 
 
 class _Handler(Handler):
     server: ProbeServer  # pyright: ignore[reportIncompatibleVariableOverride]
 
-    def do_GET(self) -> None:  # noqa: N802 - the library's name
+    def do_GET(self) -> None:  # noqa: N802 - `http.server` requires this name.
         match self.path.partition("?")[0]:
             case "/livez":
                 report = self.server.health.report("livez", self.server.silent_s)
             case "/readyz":
                 report = self.server.health.report("readyz", self.server.silent_s)
             case _:
-                self.send_error(HTTPStatus.NOT_FOUND, "there are /livez and /readyz")
+                self.send_error(HTTPStatus.NOT_FOUND, "unknown path; use /livez or /readyz")
                 return
         body = json.dumps({"ok": report.ok, "facts": report.checks}).encode() + b"\n"
         self.send_response(HTTPStatus.OK if report.ok else HTTPStatus.SERVICE_UNAVAILABLE)
@@ -43,12 +43,14 @@ class _Handler(Handler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    do_HEAD = do_GET  # noqa: N815 - the library's name
+    do_HEAD = do_GET  # noqa: N815 - `http.server` requires this name.
 
 
 class ProbeServer(HttpServer):
-    """A server of probes, made and closed on the event loop that it watches. `port` 0 takes any free port, which
-    `address` names."""
+    """The HTTP server for the probes. Create and close it on the event loop that it monitors.
+
+    If `port` is 0, a free port is selected and reported in `address`.
+    """
 
     def __init__(self, host: str, port: int, health: Health) -> None:
         self.health = health
@@ -73,10 +75,10 @@ class ProbeServer(HttpServer):
 
 @contextmanager
 def probing(host: str, port: int, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> Generator[Health]:
-    """Answer probes while the body runs, or none with port 0.
+    """Serve the probes for the duration of the `with` block. Port 0 disables them.
 
     Raises:
-        ConfigError: the port is taken, or may not be used.
+        ConfigError: The address is in use or not available.
     """
     health = Health(dead_s=dead_s)
     if port == 0:
@@ -85,8 +87,8 @@ def probing(host: str, port: int, *, dead_s: float = HeartbeatConfig().loop_dead
     try:
         server = ProbeServer(host, port, health)
     except OSError as error:
-        text = f"[probe] host = {host!r}, port = {port}: cannot be listened on: {error.strerror or error}"
-        raise ConfigError(f"{text}; each process needs a port of its own") from error
+        text = f"cannot listen on [probe] host = {host!r}, port = {port}: {error.strerror or error}"
+        raise ConfigError(f"{text}; each process needs a separate port") from error
     try:
         yield health
     finally:

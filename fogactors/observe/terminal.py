@@ -1,4 +1,4 @@
-"""The console of commands, which prints text as it is, and tables of one line for each row."""
+"""Terminal output for CLI commands: a console that prints text verbatim, and tables with one line per row."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from rich.text import Text
 from fogactors.text import printable
 
 UNLIMITED_WIDTH: Final = 1_000_000
-"""Columns. Rich takes a pipe for a terminal of 80 columns, and would cut and wrap the input of other programs."""
+"""The console width for pipes. By default, Rich assumes 80 columns and would truncate or wrap the piped output."""
 
 
 def create_console(*, stderr: bool = False) -> Console:
-    """Return the console of a command. On a terminal tables are cut to its width; a pipe gets all of each line."""
+    """Create the console for a command. Tables are truncated to the width of a terminal, but not when piped."""
     is_terminal = (sys.stderr if stderr else sys.stdout).isatty()
     width = None if is_terminal else UNLIMITED_WIDTH
     return Console(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
 
 
 class PlainTable(Table):
-    """A table without lines, as wide as its content. Text in it may come from anybody: see `fogactors.text`.
+    """A borderless table that is as wide as its content. Cells may hold untrusted text; see `fogactors.text`.
 
     Args:
-        headers: of the columns.
-        numbers: the columns that are aligned to the right.
-        wrapped: the columns whose cells may take several lines. A cell of the others is one line, whatever is in it,
-            and is cut where the terminal is too narrow.
+        headers: The column headers.
+        numbers: The headers of the right-aligned columns.
+        wrapped: The headers of the columns whose cells may span several lines. All other cells are limited to one line,
+            and are truncated if the terminal is too narrow.
     """
 
     def __init__(self, *headers: str, numbers: Collection[str] = (), wrapped: Collection[str] = ()) -> None:
@@ -41,7 +41,7 @@ class PlainTable(Table):
             self.add_column(title, justify="right" if header in numbers else "left", overflow="ellipsis")
 
     def add_row(self, *cells: RenderableType | None, style: str | None = None, end_section: bool = False) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Add a row of text: `str`, or `Text` with a style of its own."""
+        """Add a row. Each cell is a `str` or a styled `Text`."""
         shown = [self._cell(cell, wraps) for cell, wraps in zip(cells, self._wraps, strict=False)]
         super().add_row(*shown, style=style, end_section=end_section)
 

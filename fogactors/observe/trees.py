@@ -1,4 +1,4 @@
-"""Trees of actors as tables: as they are specified (`tree_spec`) and as they run (`tree_live`)."""
+"""Format supervision trees as tables, either from their specification (`tree_spec`) or live state (`tree_live`)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ _STYLES: Final = {"running": "green", "stuck": "bold red", "restarting": "yellow
 
 
 def tree_spec(specs: Iterable[ChildSpec | SupervisorSpec]) -> Table:
-    """Return the specification as a table. Start and stop are budgets in seconds; a supervisor's are the sums of its
-    children's."""
+    """Format tree specifications as a table.
+
+    The `start` and `stop` columns show timeouts in seconds. A supervisor's timeouts are the sums of its children's.
+    """
     table = PlainTable("actor", "restart", "policy", "start", "stop", numbers=("start", "stop"))
     for root in specs:
         for path, spec in walk(root):
@@ -34,7 +36,7 @@ def _policy(spec: ChildSpec | SupervisorSpec) -> str:
 
 
 def tree_live(nodes: Iterable[ActorNode]) -> Table:
-    """Return the running tree as a table: state, restarts so far, messages in the mailbox."""
+    """Format a running tree as a table that shows each actor's state, restart count and number of queued messages."""
     table = PlainTable("actor", "state", "restarts", "mailbox", numbers=("restarts", "mailbox"))
     for depth, node in _flat(nodes):
         style = "bold" if node.kind == "supervisor" else ""

@@ -1,11 +1,13 @@
-"""Find, replay, edit, purge and export dead letters, for an operator. Prints nothing.
+"""Find, replay, edit, purge and export dead letters. This module prints nothing.
 
-The stream `dlq.parked` holds the dead letters and what became of them, and an index in Redis their states. Letters are
-chosen by the index, and read from the stream, which neither settles nor counts anything.
+The `dlq.parked` stream holds the dead letters and their state changes, and an index in Redis holds their current
+states. Dead letters are selected from the index and read from the stream. Reading neither removes a message nor counts
+as a delivery attempt.
 
-Letters are handled one by one, and each is marked at once in the stream and in the index. So an interrupted command can
-be repeated and continues with the rest. Only a process that is killed between publishing a letter and marking it leaves
-a gap: the letter is then published twice, as the same generation of the same task, whose result is recorded once.
+Dead letters are processed individually, and each is immediately marked in both the stream and the index, so an
+interrupted command continues where it stopped when it is run again. The one exception is a process that is killed
+between publishing a dead letter and marking it. That message is published twice, but both copies have the same task ID
+and generation, so the result is recorded only once.
 """
 
 from __future__ import annotations
@@ -54,21 +56,21 @@ from fogactors.tasks.task import TaskDef
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
 from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 
-# -- choose, by the index
+# -- Selecting from the index
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """The letters of `ids`, or else those that pass all filters.
+    """A set of dead letters: those listed in `ids`, or otherwise those that match all filters.
 
     Args:
-        reasons: Any of these.
-        task: A name, or a pattern such as `shop.*`.
-        queue: Likewise.
-        text: A part of the id or of the error, in any case.
-        older_than_s: Seconds since the letter was given up on.
-        newer_than_s: Likewise.
-        states: Does not apply to `ids`.
+        reasons: The reasons to match. An empty set matches any reason.
+        task: A task name, or a pattern such as `shop.*`.
+        queue: A queue name or pattern.
+        text: A case-insensitive substring of the ID or the error.
+        older_than_s: The minimum number of seconds since the message was dead-lettered.
+        newer_than_s: The maximum number of seconds since the message was dead-lettered.
+        states: The states to match. This filter does not apply to `ids`.
     """
 
     ids: tuple[str, ...] = ()
@@ -84,7 +86,7 @@ class Selection:
     """Entries per index query. The number of queries determines how long a full listing takes."""
 
     def matches(self, dead_letter: DeadLetterEntry, now: datetime) -> bool:
-        """Return whether the letter passes all filters."""
+        """Return whether a dead letter matches all filters."""
         age_s = (now - dead_letter.last).total_seconds()
         return (
             dead_letter.state in self.states
@@ -98,9 +100,9 @@ class Selection:
 
 
 async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLetterEntry]]:
-    """Yield the selected letters that the index has, in batches, in the order of the stream. Raises `StoreUnavailable`.
+    """Yield the selected index entries in batches, in stream order. Raises `StoreUnavailable`.
 
-    Letters that come to the index meanwhile are left out, such as those that were replayed and failed again.
+    Entries that are indexed during the scan are excluded, such as dead letters that were replayed and failed again.
     """
     index, now = store.dlq, store.clock.now()
     if selection.ids:
@@ -124,27 +126,29 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLe
 
 
 async def missing(store: Store, selection: Selection) -> dict[str, str]:
-    """Return the selected ids that the index does not have, each with an error. Raises `StoreUnavailable`."""
+    """Return an error message for each selected ID that is not in the index. Raises `StoreUnavailable`."""
     return {id_: _missing_error(id_) for id_ in dict.fromkeys(selection.ids) if await store.dlq.get(id_) is None}
 
 
 def _missing_error(id_: str) -> str:
-    return f"there is no dead letter {id_!r}; `fogactors dlq list --state all` shows them"
+    return f"dead letter {id_!r} not found; run `fogactors dlq list --state all` to list the dead letters"
 
 
-# -- read the stream
+# -- Reading the stream
 
 PREFETCH: Final = 32
-"""Letters that are read ahead; each may have a megabyte."""
+"""The number of dead letters to read ahead. Each may be a megabyte in size."""
 NEAR: Final = 256
-"""Letters to skip by reading: opening the stream behind them costs several round trips."""
+"""The most records to skip by reading them. Reopening the stream at a later offset costs several round trips."""
 CLOSE_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """A line of a letter's history: it was `parked`, `edited`, `replayed` or `purged`. For `edited`, `at` is when the
-    letter was given up on, because letters do not store the time of an edit."""
+    """An event in a dead letter's history: `parked`, `edited`, `replayed` or `purged`.
+
+    For `edited`, `at` is the time when the message was dead-lettered, because the time of an edit is not stored.
+    """
 
     at: datetime
     what: str
@@ -153,14 +157,16 @@ class HistoryEntry:
 
 
 class _Id(msgspec.Struct):
-    """The part of a record that says which letter it is about: decoding only this is faster."""
+    """The ID field of a stream record, which is faster to decode than the whole record."""
 
     id: str = ""
 
 
 class StreamReader:
-    """Reads letters at chosen offsets of the stream. Letters in the order of the stream need one consumer; each step
-    back needs another."""
+    """A reader for dead letters at given offsets of the stream.
+
+    Reads in stream order share one consumer. Seeking backward opens a new one.
+    """
 
     def __init__(self, bus: Bus, timeout: float = 10.0) -> None:
         self._bus = bus
@@ -173,33 +179,32 @@ class StreamReader:
         self._gone = range(0)
 
     async def read(self, entry: DeadLetterEntry) -> DeadLetter:
-        """Return the letter of an entry of the index.
+        """Return the dead letter for an index entry.
 
         Raises:
-            DeadLetterMissing: The stream no longer has it.
-            BusUnavailable: The broker sends nothing.
-            QueueMissing: There is no stream.
-            AccessRefused: This user may not read it.
+            DeadLetterMissing: The dead letter is no longer in the stream.
+            BusUnavailable: The broker did not deliver a record in time.
+            QueueMissing: The stream does not exist.
+            AccessRefused: The user is not allowed to read the stream.
         """
         found = None if entry.offset in self._gone else await self._at(entry.offset)
         if found is None:
             raise DeadLetterMissing(
-                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} no longer has its body; `fogactors dlq purge` "
-                "removes it from the index",
+                f"dead letter {entry.id!r}: its body is no longer in the stream {DLQ_STREAM}; run "
+                "`fogactors dlq purge` to remove it from the index",
                 code="expired",
             )
         dead_letter = _decode_dead_letter(found)
         if dead_letter is None or dead_letter.id != entry.id:
             raise DeadLetterMissing(
-                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has another message at its offset; was the stream "
-                "deleted? `fogactors dlq purge` removes it from the index",
+                f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has a different message at its offset and may "
+                "have been deleted; run `fogactors dlq purge` to remove the dead letter from the index",
                 code="replaced",
             )
         return dead_letter
 
     async def history(self, entry: DeadLetterEntry, end: int) -> list[HistoryEntry]:
-        """Return everything that the stream has about a letter, oldest first. Reads the stream up to the offset
-        `end`."""
+        """Return a dead letter's history, oldest first, by reading the stream up to offset `end`."""
         await self._open("first")
         events: list[HistoryEntry] = []
         while self._next <= end:
@@ -208,7 +213,7 @@ class StreamReader:
         return events
 
     async def _at(self, offset: int) -> Delivery | None:
-        """Return the record at an offset; None: the stream has dropped it."""
+        """Return the record at an offset, or `None` if the stream has dropped it."""
         if self._consumer is None or not self._next <= offset < self._next + NEAR:
             await self._open(offset)
         while True:
@@ -218,7 +223,7 @@ class StreamReader:
                 self._next = offset + 1
                 return delivery
             if at > offset:
-                # Keep the record: it may be the next one asked for. The offsets before it are gone.
+                # Keep the record, because it may be requested next. The offsets before it no longer exist.
                 self._ahead, self._next, self._gone = delivery, at, range(offset, at)
                 return None
 
@@ -235,8 +240,8 @@ class StreamReader:
                 delivery = await self._incoming.get()
         except TimeoutError:
             raise BusUnavailable(
-                f"the stream {DLQ_STREAM} gave nothing at offset {self._next} within {self._timeout:g} s; "
-                "the broker is slow, or the stream was deleted and created again"
+                f"the stream {DLQ_STREAM} delivered nothing at offset {self._next} within {self._timeout:g} s; "
+                "the broker is slow, or the stream was deleted and recreated"
             ) from None
         if isinstance(delivery, str):
             raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {delivery}")
@@ -274,21 +279,26 @@ def _past(record: Delivery, id_: str) -> HistoryEntry | None:
     return None
 
 
-# -- edit
+# -- Editing
 
 
 def task_of(dead_letter: DeadLetter) -> TaskMessage:
-    """Return the letter's task. Raises `WireError` when the letter has none."""
+    """Return the task in a dead letter. Raises `WireError` if the body is not a task."""
     try:
         return decode(dead_letter.body, TaskMessage, dead_letter.content_type)
     except WireError as error:
-        text = f"dead letter {dead_letter.id!r} has no task that can be edited: {error}"
+        text = f"dead letter {dead_letter.id!r} does not contain an editable task: {error}"
         raise WireError(text) from error
 
 
 def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
-    """Return the letter's next revision, with these arguments, a JSON object. All other bytes of the task stay. Raises
-    `TaskArgumentError` for arguments that do not fit the `definition`."""
+    """Return the next revision of a dead letter, with the task's arguments replaced by the JSON object `arguments`.
+
+    The rest of the task is preserved byte for byte.
+
+    Raises:
+        TaskArgumentError: The arguments do not match `definition`.
+    """
     if definition is not None:
         definition.decode_args(arguments)
     # The JSON is not decoded and encoded again, which could change numbers beyond 64 bits.
@@ -298,19 +308,23 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
     return replace(dead_letter, body=body, revision=dead_letter.revision + 1)
 
 
-# -- replay, purge, export
+# -- Replaying, purging and exporting
 
 BY: Final = "fogactors dlq"
 FULL_WAIT_S: Final = 60.0
-"""Seconds to wait for a full queue. Then its letters fail, and those of other queues continue."""
+"""Seconds to wait for a full queue. After that, replays to this queue fail and replays to other queues continue."""
 PURGE_CONCURRENCY: Final = 50
-"""Letters that are purged at the same time: a purge only waits for the broker's confirm."""
+"""The number of dead letters to purge concurrently. A purge only waits for the broker's confirm."""
 
 
 @dataclass(slots=True)
 class Tally:
-    """The outcome for a selection: `failed` has an error for each id, and `stopped` says that letters are left because
-    the operator asked for a stop."""
+    """The outcome of an operation on a selection.
+
+    Attributes:
+        failed: The error message for each ID that failed.
+        stopped: Whether the operator stopped the operation before all dead letters were processed.
+    """
 
     done: int = 0
     skipped: int = 0
@@ -323,26 +337,27 @@ class Tally:
 
 
 class _Skipped(Exception):
-    """There is nothing to do for this letter; the text says why."""
+    """The dead letter needs no action. The message gives the reason."""
 
 
 class _Stopped(Exception):
-    """The operator asked for a stop before the letter was published."""
+    """The operator requested a stop before the dead letter was published."""
 
 
 class Operator:
-    """Acts on dead letters.
+    """A client that reads and changes dead letters.
 
-    An error of one letter, such as a missing queue, is in `tally.failed`, and the others continue. Errors that affect
-    all letters are raised: `BusUnavailable`, `AccessRefused`, `StoreError`. `tally` is up to date even then.
+    An error that affects one dead letter, such as a missing queue, is recorded in `tally.failed`, and processing
+    continues. Errors that affect all of them are raised: `BusUnavailable`, `AccessRefused` and `StoreError`. `tally`
+    is up to date in either case.
 
     Args:
-        bus: Open; the caller closes it.
-        store: Likewise.
-        stop: Set to end after the present letter.
-        report: Gets a line for each letter that is not done, and for each long wait.
-        by: The name that a letter's history gives for the change.
-        history: Gets a record for each task that is queued again.
+        bus: An open broker client. The caller closes it.
+        store: An open store client. The caller closes it.
+        stop: An event that stops the operation after the current dead letter.
+        report: Called with a message for each dead letter that is skipped or fails, and for each long wait.
+        by: The name to record in the history of each changed dead letter.
+        history: The task history, which receives a record for each requeued task.
     """
 
     def __init__(
@@ -372,36 +387,36 @@ class Operator:
         self._full: set[str] = set()
 
     async def get(self, id_: str) -> DeadLetterEntry:
-        """Return a letter's entry in the index. Raises `DeadLetterMissing`."""
+        """Return a dead letter's index entry. Raises `DeadLetterMissing`."""
         entry = await self.store.dlq.get(id_)
         if entry is None:
             raise DeadLetterMissing(_missing_error(id_))
         return entry
 
     async def read(self, entry: DeadLetterEntry) -> DeadLetter:
-        """Return the letter itself. Raises `DeadLetterMissing` when the stream no longer has it."""
+        """Return the dead letter for an index entry. Raises `DeadLetterMissing` if it is no longer in the stream."""
         async with aclosing(StreamReader(self._bus)) as reader:
             return await reader.read(entry)
 
     async def history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
-        """Return everything that happened to a letter, oldest first. Reads the whole indexed stream."""
+        """Return a dead letter's history, oldest first. This reads the whole indexed part of the stream."""
         async with aclosing(StreamReader(self._bus)) as reader:
             return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
 
     async def lag(self) -> str | None:
-        """Return a warning when no reaper updates the index, which may then be incomplete."""
+        """Return a warning if no reaper is updating the index, which may therefore be incomplete."""
         dlq = await self._bus.inspect(DLQ)
         if dlq.consumers:
             return None
-        wait = f"; {dlq.ready} more wait in {DLQ}, and are not in the index yet" if dlq.ready else ""
-        return f"nobody consumes {DLQ}: does dlq-reaper run?{wait}"
+        wait = f"; {dlq.ready} more queued in {DLQ} and not yet indexed" if dlq.ready else ""
+        return f"{DLQ} has no consumer; check that dlq-reaper is running{wait}"
 
     async def replay(self, selection: Selection, *, rate: float = 0.0, again: bool = False) -> Tally:
-        """Publish each letter's message again, and mark the letter as replayed.
+        """Republish the message of each selected dead letter, and mark the dead letter as replayed.
 
         Args:
-            rate: At most so many a second; 0: no limit.
-            again: Also replay letters that were replayed already.
+            rate: The maximum number of replays per second, or 0 for no limit.
+            again: Whether to include dead letters that were already replayed.
         """
         due = anyio.current_time()
 
@@ -415,7 +430,7 @@ class Operator:
         return await self._each(selection, act)
 
     async def export(self, selection: Selection, write: Callable[[DeadLetter], None]) -> Tally:
-        """Pass each letter to `write`."""
+        """Pass each selected dead letter to `write`."""
 
         async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
             write(await reader.read(entry))
@@ -423,11 +438,13 @@ class Operator:
         return await self._each(selection, act)
 
     async def purge(self, selection: Selection) -> Tally:
-        """Mark each letter as purged: the index drops it. Its body stays in the stream until the stream's retention
-        ends."""
+        """Mark each selected dead letter as purged, which removes it from the index.
+
+        The body remains in the stream until the retention period expires.
+        """
         for error in (await missing(self.store, selection)).values():
             self._report(error)
-            self.tally.skipped += 1  # it may have been purged before an interruption
+            self.tally.skipped += 1  # An earlier, interrupted run may have purged it.
         async for batch in find(self.store, selection):
             for start in range(0, len(batch), PURGE_CONCURRENCY):
                 async with anyio.create_task_group() as tasks:
@@ -451,7 +468,7 @@ class Operator:
         """
         current = await self.get(new.id)
         if (current.state, current.generation, current.revision) != ("parked", entry.generation, entry.revision):
-            raise FogError(f"dead letter {new.id!r} was replayed or edited meanwhile; nothing was changed")
+            raise FogError(f"dead letter {new.id!r} was replayed or edited concurrently; nothing was changed")
         message = Message(encode(new), type=DEAD_LETTER_TYPE, correlation_id=new.correlation_id)
         await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
         if replay:
@@ -463,11 +480,11 @@ class Operator:
                 current = await self.get(new.id)
             return
         raise FogError(
-            f"{new.id} is edited, but not yet indexed: until dlq-reaper runs, a replay uses the old arguments"
+            f"{new.id} was edited but is not yet indexed; until dlq-reaper runs, a replay uses the old arguments"
         )
 
     async def replay_one(self, entry: DeadLetterEntry, dead_letter: DeadLetter) -> None:
-        """Publish a letter's message, and mark the letter as replayed. Raises `FogError`."""
+        """Republish a dead letter's message, and mark the dead letter as replayed. Raises `FogError`."""
         replay = replay_of(dead_letter)
         await self._publish(replay)
         if replay.is_task and self._history is not None:
@@ -479,7 +496,7 @@ class Operator:
     async def _each(
         self, selection: Selection, act: Callable[[StreamReader, DeadLetterEntry], Awaitable[None]]
     ) -> Tally:
-        """Call `act` for one letter after the other."""
+        """Call `act` for each selected dead letter in turn."""
         for id_, error in (await missing(self.store, selection)).items():
             self._report(error)
             self.tally.failed[id_] = error
@@ -492,7 +509,7 @@ class Operator:
         return self.tally
 
     async def _attempt(self, entry: DeadLetterEntry, act: Callable[[], Awaitable[None]]) -> None:
-        """Act on one letter, and count the outcome."""
+        """Process one dead letter and record the outcome in the tally."""
         try:
             if self._stop.is_set():
                 raise _Stopped
@@ -513,15 +530,15 @@ class Operator:
         self._on_progress(self.tally)
 
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
-        # The index is asked again: at a low rate the batch is old, and the reaper replays letters, too.
+        # Reload the entry, because the batch may be stale at a low rate, and the reaper also replays dead letters.
         now = await self.store.dlq.get(entry.id)
         if now is None:
-            raise _Skipped("was purged meanwhile")
+            raise _Skipped("was purged in the meantime")
         if now.generation != entry.generation:
-            raise _Skipped("was replayed meanwhile and failed again; replay it once more")
+            raise _Skipped("was replayed in the meantime and failed again; repeat the replay to retry it")
         if now.state == "replayed" and not again:
             when = f" at {now.since:%Y-%m-%d %H:%M:%S} UTC" if now.since else ""
-            raise _Skipped(f"was replayed already{when} by {now.by or 'somebody'}; --again replays it once more")
+            raise _Skipped(f"was already replayed{when} by {now.by or 'an unknown user'}; use --again to replay it")
         dead_letter = await reader.read(now)
         if again and dead_letter.task_id is not None:
             # Executors do not run a generation whose result is recorded.
@@ -531,7 +548,7 @@ class Operator:
         await self.replay_one(now, dead_letter)
 
     async def _mark(self, entry: DeadLetterEntry, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
-        # The stream comes first: the index can be rebuilt from it.
+        # Update the stream first, because the index can be rebuilt from it.
         at = self.store.clock.now()
         update = DeadLetterUpdate(
             id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
@@ -539,7 +556,7 @@ class Operator:
         try:
             await publish_update(self._bus, update, timeout=self._timeout_s)
         except (Unroutable, QueueFull) as error:
-            # This ends the command, or the next letters would be published and not marked either.
+            # Abort the command. Otherwise, the remaining dead letters would also be published without being marked.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
         await self.store.dlq.mark(update)
 
@@ -555,12 +572,10 @@ class Operator:
                 if where in self._full or anyio.current_time() >= deadline:
                     self._full.add(where)
                     raise QueueFull(
-                        f"the queue for {where!r} has no room; replay the rest later with the same command"
+                        f"the queue for {where!r} is full; run the same command later to replay the rest"
                     ) from error
                 if not tries:
-                    self._report(
-                        f"the queue for {where!r} has no room: waiting for it, {self._full_wait_s:g} s at most"
-                    )
+                    self._report(f"the queue for {where!r} is full; waiting up to {self._full_wait_s:g} s")
                 await self._wait(self._backoff.delay(tries, random.Random()))  # noqa: S311 - jitter
                 tries += 1
             else:
@@ -568,7 +583,7 @@ class Operator:
                 return
 
     async def _wait(self, seconds: float) -> None:
-        """Sleep. Raises `_Stopped` when the operator asks for a stop."""
+        """Sleep, and raise `_Stopped` if the operator requests a stop."""
         if seconds > 0:
             with anyio.move_on_after(seconds):
                 await self._stop.wait()

@@ -1,6 +1,6 @@
 """Checks for settings that will eventually lose messages or stop workers.
 
-`fogactors.ops.problems` has what is wrong at the moment. Both are `Problem`s.
+`fogactors.ops.problems` reports current failures instead. Both modules return `Problem` objects.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ OLDEST: Final = (4, 0)
 NEWEST: Final = (4, 3)
 LEVELS_SINCE: Final = (4, 3)
 ANY: Final = (".*", "^.*$")
-"""Permissions that miss nothing."""
+"""Permission patterns that match every name."""
 
 
 class Installation(Struct, kw_only=True):
     """An installation and its settings.
 
     Attributes:
-        differences: Between the settings and the broker.
-        rights: What each user of the broker may do, as the management API says; empty if unknown.
-        limit_mb: The memory of the container that this process runs in; `None`: it has no limit.
-        unchecked: What could not be looked at, and why.
+        differences: The differences between the configured topology and the broker.
+        rights: The permissions of each broker user, as reported by the management API. Empty if unknown.
+        limit_mb: The memory limit of this process's container, or `None` if there is no limit.
+        unchecked: The checks that were skipped, each with the reason.
     """
 
     settings: Settings
@@ -48,14 +48,14 @@ class Installation(Struct, kw_only=True):
 
 
 async def read_installation(settings: Settings) -> Installation:
-    """Ask the broker and the store. Raises what `read_status` raises."""
+    """Query the broker and the store. Raises the same exceptions as `read_status`."""
     snapshot = await read_status(settings)
     setup = Installation(settings=settings, snapshot=snapshot, limit_mb=memory_limit_mb())
     if settings.uses_up or snapshot.broker.error:
         return setup
     if not (snapshot.store.sync or snapshot.store.error):
         hidden = "appendfsync" if snapshot.store.eviction else "settings"
-        setup.unchecked.append(f"{hidden} of Redis, which this user may not read")
+        setup.unchecked.append(f"Redis {hidden}, which this user is not allowed to read")
     reading = "topology"
     try:
         async with open_management(settings) as management:
@@ -68,7 +68,7 @@ async def read_installation(settings: Settings) -> Installation:
 
 
 def findings_of(setup: Installation) -> list[Problem]:
-    """Return all findings: first what keeps the installation from working, then its settings."""
+    """Return all findings: current failures first, then problems with the settings."""
     # Dead letters are failures of the application, not of the installation.
     current = [problem for problem in problems_of(setup.snapshot) if problem.code != "dead_letters"]
     checks = (_check_redis, _check_version, _check_topology, _check_permissions, _check_container)
@@ -80,8 +80,8 @@ def _check_redis(setup: Installation) -> Iterator[Problem]:
     if store.eviction not in (None, "noeviction"):
         yield Problem(
             "store_eviction",
-            f"Redis may throw data away when its memory is full: maxmemory-policy is {store.eviction}",
-            "Results and leases would vanish, and tasks would run twice.",
+            f"Redis may evict data when its memory is full: maxmemory-policy is {store.eviction}",
+            "Results and leases could be lost, and tasks could run twice.",
             "redis-cli CONFIG SET maxmemory-policy noeviction    (and in redis.conf)",
         )
 
@@ -89,23 +89,23 @@ def _check_redis(setup: Installation) -> Iterator[Problem]:
         yield Problem(
             "store_not_persistent",
             "Redis does not write its data to disk: appendonly is no",
-            "After a restart of Redis all results are gone, and tasks may run twice.",
+            "If Redis restarts, all results are lost and tasks may run twice.",
             "redis-cli CONFIG SET appendonly yes    (and in redis.conf)",
         )
 
     if store.append_only and store.sync not in (None, "always"):
         yield Problem(
             "store_fsync",
-            f"Redis answers before its data is on disk: appendfsync is {store.sync}",
-            "A crash of Redis loses the results of up to three seconds.",
+            f"Redis acknowledges writes before they are on disk: appendfsync is {store.sync}",
+            "If Redis crashes, up to three seconds of results are lost.",
             "redis-cli CONFIG SET appendfsync always    (and in redis.conf)",
         )
 
     if history.retention_s and store.max_mb and history.max_mb > store.max_mb / 2 >= 1:
         yield Problem(
             "history_too_large",
-            f"the history may take {history.max_mb} MiB, and Redis has {store.max_mb:g}",
-            "When Redis is full it takes no results.",
+            f"the history may use {history.max_mb} MiB, more than half of the Redis limit of {store.max_mb:g} MiB",
+            "When Redis is full, it cannot store results.",
             f"set [history] max_mb = {int(store.max_mb / 2)}, and restart dlq-reaper",
         )
 
@@ -119,7 +119,7 @@ def _check_version(setup: Installation) -> Iterator[Problem]:
     if not OLDEST <= version <= NEWEST:
         yield Problem(
             "untested_version",
-            f"RabbitMQ {text} is not one of the versions that fogactors is tested with, 4.0 to 4.3",
+            f"RabbitMQ {text} is untested; fogactors is tested with versions 4.0 to 4.3",
             "Limits, priorities and redelivery differ between versions.",
             "install RabbitMQ 4.3",
         )
@@ -136,20 +136,20 @@ def _check_version(setup: Installation) -> Iterator[Problem]:
 def _check_topology(setup: Installation) -> Iterator[Problem]:
     changed = [each for each in setup.differences if _kind(each) == "timeout"]
     if changed:
-        found = "its default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
+        found = "the default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
         wanted_s = setup.settings.bus.consumer_timeout_s
         yield Problem(
             "consumer_timeout",
-            f"the broker waits {found} for a task, and [bus] consumer_timeout_s is {wanted_s:g}",
-            "It takes tasks back that run for longer, and they are started a second time.",
+            f"the broker's consumer timeout is {found}, but [bus] consumer_timeout_s is {wanted_s:g}",
+            "The broker requeues tasks that exceed its timeout, so they start a second time.",
             "fogactors topology apply",
         )
 
     for todo, changed in _group_by_fix(setup, "operator").items():
         yield Problem(
             "operator_policy",
-            f"an operator policy changes {count_of(len(changed), 'limit')} of our queues: {changed[0].summary}",
-            "Messages may vanish or be refused though our own policies are right.",
+            f"an operator policy overrides {count_of(len(changed), 'queue limit')}: {changed[0].summary}",
+            "Messages may be dropped or rejected even though the fogactors policies are correct.",
             todo,
         )
 
@@ -157,13 +157,13 @@ def _check_topology(setup: Installation) -> Iterator[Problem]:
         yield Problem(
             "topology_mismatch",
             f"{count_of(len(changed), 'difference')} between the settings and the broker: {changed[0].summary}",
-            "Workers may refuse to start, or queues have other limits than you think (`fogactors topology diff`).",
+            "Workers may fail to start, or queues may have unexpected limits (see `fogactors topology diff`).",
             todo,
         )
 
 
 def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> dict[str, list[Difference]]:
-    """Group the differences of one kind by what ends them: `topology apply` removes nothing that others have made."""
+    """Group differences of one kind by their fix. `topology apply` never removes policies that others created."""
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
     groups: dict[str, list[Difference]] = {}
     for each in setup.differences:
@@ -190,7 +190,7 @@ def _check_permissions(setup: Installation) -> Iterator[Problem]:
     tiers, vhost = [tier.name for tier in setup.settings.tiers], parse_hosts(setup.settings.bus.url).vhost
     for user in filter(is_on_broker, users_of(setup.settings)):
         found = existing.get(user.name)
-        if found is None:  # an installation need not have the users of `[users]`
+        if found is None:  # The users in `[users]` do not have to exist on the broker.
             continue
         wanted = permissions(user, tiers)
         needs = {"configure": wanted.configure, "write": wanted.write, "read": wanted.read}
@@ -198,8 +198,8 @@ def _check_permissions(setup: Installation) -> Iterator[Problem]:
         if lacks:
             yield Problem(
                 "missing_permission",
-                f"the broker's user {user.name} has other permissions than [users] says: {', '.join(lacks)}",
-                f"What it lacks is refused: {', '.join(user.roles)} may not work.",
+                f"the permissions of broker user {user.name} differ from [users]: {', '.join(lacks)}",
+                f"The broker rejects operations that are not permitted, so {', '.join(user.roles)} may not work.",
                 shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user.name, *needs.values()]),
             )
 
@@ -210,6 +210,6 @@ def _check_container(setup: Installation) -> Iterator[Problem]:
         yield Problem(
             "container_too_small",
             text,
-            "This matters only where executors run in this container.",
+            "This matters only if executors run in this container.",
             f"docker update --memory {largest.memory_mb + OWN_MB}m CONTAINER",
         )

@@ -1,4 +1,4 @@
-"""Times, numbers and JSON as the console and the CLI show them, and times as people type them."""
+"""Format times, numbers and JSON for the console and the CLI, and parse times that users enter."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from fogactors.errors import ConfigError
 from fogactors.text import printable_json
 
 MAX_DEPTH: Final = 32
-"""Levels of JSON that are taken apart. The cost of each grows with the size of the whole."""
+"""The maximum JSON nesting depth to process. The cost of each level grows with the size of the document."""
 _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
 
 def moment(text: str, now: float) -> float:
-    """Return the Unix time of an age such as `15m`, or of a date and time, by default in UTC. Raises `ConfigError`."""
+    """Convert an age such as `15m`, or a date and time (UTC by default), to Unix time. Raises `ConfigError`."""
     if found := re.fullmatch(r"(\d{1,9}) ?(d|h|min|m|s)", text.strip()):
         return now - int(found[1]) * _UNITS_S[found[2]]
     try:
         at = datetime.fromisoformat(text.strip())
     except ValueError:
-        raise ConfigError(f"{text!r} is no time; give an age such as 15m, 2h or 3d, or 2030-01-31 14:00") from None
+        raise ConfigError(f"invalid time {text!r}; use an age (15m, 2h, 3d) or a date (2030-01-31 14:00)") from None
     return at.replace(tzinfo=at.tzinfo or UTC).timestamp()
 
 
@@ -36,15 +36,15 @@ def unix(at: datetime | float) -> float:
 
 
 def clock(at: datetime | float) -> str:
-    """Return a date and time in UTC."""
+    """Format a date and time in UTC."""
     try:
         return f"{datetime.fromtimestamp(unix(at), UTC):%Y-%m-%d %H:%M:%S}"
-    except (ValueError, OverflowError, OSError):  # from a foreign message
+    except (ValueError, OverflowError, OSError):  # Messages from other clients can contain any timestamp.
         return "out of range"
 
 
 def span(seconds: float | None) -> str:
-    """Return a duration in its largest unit, such as `40 ms` or `2.5 min`."""
+    """Format a duration in the largest unit that fits, such as `40 ms` or `2.5 min`."""
     if seconds is None:
         return ""
     unit, size = next(((unit, size) for unit, size in _UNITS_S.items() if seconds >= size), ("ms", 0.001))
@@ -52,14 +52,14 @@ def span(seconds: float | None) -> str:
 
 
 def number(value: float | None) -> str:
-    """Return a number with separators, and with one decimal if it is small."""
+    """Format a number with thousands separators, or with one decimal place if it is below 10."""
     if value is None:
         return ""
     return f"{value:,.0f}" if abs(value) >= 10 else f"{round(value, 1):g}"
 
 
 def indented(text: str) -> str:
-    """Return JSON with a line for each value; other text as it is."""
+    """Pretty-print JSON. Invalid or too deeply nested JSON is returned unchanged."""
     brackets = re.findall(r"[][{}]", re.sub(r'"(?:[^"\\]|\\.)*+"?', "", text))
     if max(accumulate(1 if each in "[{" else -1 for each in brackets), default=0) <= MAX_DEPTH:
         with suppress(*BAD_VALUE):

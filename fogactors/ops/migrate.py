@@ -49,7 +49,7 @@ class MigrationStep(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A step of a migration.
 
     Attributes:
-        part: `store` also prepares the new broker, so it comes first.
+        part: The data to migrate. The `store` step must run first, because it also prepares the new broker.
         to: The URL of the new broker.
         store: The URL of the new store, if there is one.
         after: The offset of the first dead letter to copy.
@@ -100,13 +100,13 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
     """Run one step of a migration.
 
     Args:
-        settings: Define the topology that the target must have.
+        settings: The settings that define the topology that the target must have.
         broker: The source broker.
         store: The source store.
-        step: What to move, and where.
+        step: The data to move and its destination.
 
     Returns:
-        What was moved and what remains.
+        The numbers of moved and remaining items.
 
     Raises:
         TopologyMismatch: The target broker lacks part of the topology.
@@ -115,8 +115,8 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
     """
     if flows := store.execute("ZRANGE", "fog:flow:due", 0, -1):
         raise FogError(
-            f"cannot migrate while flows run ({len(flows)}, such as {flows[0].decode()}); let `fogactors up` finish "
-            "them, or cancel them"
+            f"cannot migrate while flows are running ({len(flows)}, such as {flows[0].decode()}); let `fogactors up` "
+            "finish them, or cancel them"
         )
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 

@@ -1,8 +1,8 @@
-"""`fogactors probe`: ask a process on this machine, or in this container, whether it is alive or ready.
+"""`fogactors probe`: check whether a process on this machine or in this container is alive or ready.
 
-Healthchecks run it every few seconds in every container, on small machines. So it avoids typer and the loader of
-settings, which take four times as long as the rest: it reads its two settings itself, and leaves unusual cases to
-`fogactors.cli.probe`.
+Health checks run this command every few seconds in every container, often on small machines. It therefore avoids Typer
+and the settings loader, which take four times as long as everything else. It reads its two settings directly and leaves
+unusual cases to `fogactors.cli.probe`.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ QUESTIONS: Final = ("livez", "readyz")
 TIMEOUT_S: Final = 3.0
 
 _HOST: Final = "127.0.0.1"
-_LOCAL: Final = {"0.0.0.0": _HOST, "": _HOST, "::": "::1"}  # noqa: S104 - a process that listens on all addresses is asked here
+_LOCAL: Final = {"0.0.0.0": _HOST, "": _HOST, "::": "::1"}  # noqa: S104 - Wildcard addresses are probed on loopback.
 _SETTING: Final = "FOGACTORS_PROBE__"
 _FILE: Final = "actors.toml"
 
 
 def main(words: list[str]) -> int | None:
-    """Answer the command line behind `probe`, and return the exit code; None: the full command must handle it."""
+    """Handle the arguments after `probe`. Return the exit code, or `None` if the full command must handle them."""
     if len(words) != 1 or words[0] not in QUESTIONS:
         return None
     address = plain_address(os.environ)
@@ -39,8 +39,7 @@ def main(words: list[str]) -> int | None:
 
 
 def plain_address(env: Mapping[str, str]) -> tuple[str, int] | None:
-    """Return host and port as the loader would; None: the loader must read them, from a secret file or invalid
-    values."""
+    """Return the configured host and port, or `None` if a secret file or an invalid value requires the full loader."""
     if any(name.startswith(_SETTING) and name.endswith("_FILE") for name in env):
         return None
     host: Any = env.get(f"{_SETTING}HOST")
@@ -56,7 +55,7 @@ def plain_address(env: Mapping[str, str]) -> tuple[str, int] | None:
 
 
 def _table() -> dict[str, Any] | None:
-    import tomllib  # needed only without the variables
+    import tomllib  # Needed only if the environment variables are not set.
 
     try:
         table: Any = tomllib.loads(Path(_FILE).read_text(encoding="utf-8-sig")).get("probe", {})
@@ -68,7 +67,7 @@ def _table() -> dict[str, Any] | None:
 
 
 def ask(question: str, host: str, port: int, timeout: float = TIMEOUT_S) -> dict[str, Any]:
-    """Return the answer of the process: `ok`, and `facts` by name. No answer is a fact, too."""
+    """Probe a process, and return `ok` and the named check results in `facts`. No response counts as a failed check."""
     host = _LOCAL.get(host, host)
     try:
         with socket.create_connection((host, port), timeout) as connection:
@@ -79,10 +78,10 @@ def ask(question: str, host: str, port: int, timeout: float = TIMEOUT_S) -> dict
         return {"ok": bool(response["ok"]) and b" 200 " in head.split(b"\r\n", 1)[0], "facts": dict(response["facts"])}
     except (OSError, ValueError, KeyError, TypeError) as error:
         what = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-        return {"ok": False, "facts": {"probe": f"no answer from {host}:{port}: {what}"}}
+        return {"ok": False, "facts": {"probe": f"no response from {host}:{port}: {what}"}}
 
 
 def lines(response: Mapping[str, Any]) -> list[str]:
-    """Return the answer as text: `ok`, or a line for each problem."""
+    """Format a probe response as `ok`, or as one line per problem."""
     wrong = [f"{name}: {text}" for name, text in response["facts"].items() if text != "ok"]
     return wrong or ["ok" if response["ok"] else "not ok"]

@@ -16,17 +16,17 @@ from fogactors.wire.access import control_queue
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX, task_queue
 
 NEAR: Final = 0.8
-"""The part of its limit from which on a queue or a memory is nearly full."""
+"""The fraction of its limit at which a queue or the store counts as nearly full."""
 
 
 class Problem(Struct, frozen=True):
-    """Something that needs a person.
+    """A condition that needs an operator's attention.
 
     Attributes:
         code: A stable identifier of the kind of problem, for programs.
-        summary: What happened, and to which thing.
-        impact: What follows from it.
-        fix: The command to type, or what to do where there is none.
+        summary: What happened, and which component is affected.
+        impact: The consequences of the problem.
+        fix: The command that fixes the problem, or instructions if there is no such command.
     """
 
     code: str
@@ -46,7 +46,7 @@ def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "broker_unavailable",
             snapshot.broker.error,
-            "Nobody can submit a task. Workers wait, and go on when it is back. What was confirmed is kept.",
+            "Tasks cannot be submitted. Workers resume when the broker recovers. Confirmed messages are kept.",
             "rabbitmq-diagnostics check_running    (on the broker's machine)",
         )
 
@@ -55,15 +55,15 @@ def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
             hint = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
             yield Problem(
                 "broker_alarm",
-                f"{node.name} is short of {alarm}",
-                "The whole broker takes no messages until there is room again: submits wait, and then fail.",
+                f"{node.name} has a {alarm} alarm",
+                "The whole broker blocks publishing until the alarm clears. Submissions wait and then fail.",
                 f"{hint}    (on its machine)",
             )
     if snapshot.queues and snapshot.queues.journal_error:
         yield Problem(
             "journal_unwritable",
             f"`fogactors up` cannot write its data: {snapshot.queues.journal_error}",
-            "Submits fail until it can. Running tasks go on.",
+            "Submissions fail until the data can be written. Running tasks continue.",
             "df -h    (is the disk full?)",
         )
 
@@ -73,15 +73,15 @@ def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
     if down:
         yield Problem(
             "member_down" if 2 * left > len(nodes) else "quorum_lost",
-            f"{' and '.join(down)} {_are(down)} down, {left} of {len(nodes)} members of the broker's cluster run",
-            "All goes on, but with less in reserve." if 2 * left > len(nodes) else "Most queues do not work.",
+            f"{' and '.join(down)} {_are(len(down))} down; {left} of {len(nodes)} broker nodes {_are(left)} running",
+            "The cluster works, but with less redundancy." if 2 * left > len(nodes) else "Most queues are unavailable.",
             f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
         )
 
 
 def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
-    impact = f"Tasks run, but nobody sees their results: these wait in {RESULTS_PENDING} until the store recovers."
+    impact = f"Tasks still run, but their results are held in {RESULTS_PENDING} until the store recovers."
     grow = "redis-cli CONFIG SET maxmemory SIZE"
     if store.error:
         yield Problem("store_unavailable", store.error, impact, "redis-cli ping    (on its machine)")
@@ -90,19 +90,19 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
             "store_is_replica",
             f"the store at {store.address} is a replica",
             impact,
-            "let [store] url lead to the master",
+            "point [store] url at the master",
         )
     elif "OOM" in store.write_error or "maxmemory" in store.write_error:
         yield Problem("store_full", f"the store at {store.address} is full", impact, grow)
     elif store.write_error:
         yield Problem(
-            "store_unwritable", f"the store takes no writes: {store.write_error}", impact, "redis-cli INFO persistence"
+            "store_unwritable", f"the store rejects writes: {store.write_error}", impact, "redis-cli INFO persistence"
         )
     elif store.used_mb and store.max_mb and store.used_mb >= NEAR * store.max_mb:
         yield Problem(
             "store_nearly_full",
-            f"the store has {store.used_mb:g} of its {store.max_mb:g} MiB in use",
-            "When it is full it takes no results.",
+            f"the store is using {store.used_mb:g} of {store.max_mb:g} MiB",
+            "When the store is full, it cannot accept results.",
             grow,
         )
 
@@ -112,7 +112,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "no_topology",
             f"the broker has no queue {DLQ}",
-            "It is not prepared: workers do not start.",
+            "The topology has not been applied, so workers cannot start.",
             "fogactors topology apply",
         )
 
@@ -125,9 +125,9 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
         waiting = sum(queue.ready for queue in queues)
         yield Problem(
             "no_worker",
-            f"{', '.join(queue.name for queue in queues)}: {count_of(waiting, 'message')} {_waits(waiting)}, "
-            f"and nobody takes {'it' if waiting == 1 else 'them'}",
-            "There is no worker, or it is paused (`fogactors resume`).",
+            f"{', '.join(queue.name for queue in queues)}: {count_of(waiting, 'message')} {_are(waiting)} queued "
+            "with no consumer",
+            "No worker is running, or the worker is paused (see `fogactors resume`).",
             command,
         )
 
@@ -148,8 +148,8 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
         if queue.is_paused and queue.ready:
             yield Problem(
                 "queue_paused",
-                f"{queue.name} is paused, and {count_of(queue.ready, 'task')} {_waits(queue.ready)} in it",
-                "No executor takes them until somebody resumes the queue.",
+                f"{queue.name} is paused with {count_of(queue.ready, 'task')} queued",
+                "These tasks will not start until the queue is resumed.",
                 f"fogactors resume --queue {shlex.quote(queue.name)}",
             )
 
@@ -159,13 +159,13 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
             continue
         is_full = queue.ready >= limit
         if queue.drops_oldest:
-            impact = "Its oldest messages are lost." if is_full else "When it is full its oldest messages are lost."
+            impact = "Its oldest messages are dropped." if is_full else "Once full, it will drop its oldest messages."
         else:
-            impact = "Submits to it fail." if is_full else "When it is full submits to it fail."
+            impact = "It rejects new messages." if is_full else "Once full, it will reject new messages."
         yield Problem(
             "queue_full" if is_full else "queue_nearly_full",
             f"{queue.name} is {'full' if is_full else 'nearly full'}: {queue.ready:,} of {limit:,} messages",
-            f"{impact} It needs more workers.",
+            f"{impact} Add more workers.",
             _worker_command(queue, snapshot.tiers),
         )
 
@@ -176,19 +176,19 @@ def _check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
         is_reaped = queue.consumers > 0
         yield Problem(
             "results_pending",
-            f"{count_of(queue.ready, 'result')} {_waits(queue.ready)} in {RESULTS_PENDING}",
-            "The store did not take them, so nobody sees them yet. "
-            + ("dlq-reaper copies them when it does." if is_reaped else "dlq-reaper would copy them, and none runs."),
+            f"{count_of(queue.ready, 'result')} {_are(queue.ready)} waiting in {RESULTS_PENDING}",
+            "The store did not accept these results, so clients cannot read them yet. "
+            + ("dlq-reaper will copy them when the store recovers." if is_reaped else "Start dlq-reaper to copy them."),
             "fogactors nodes" if is_reaped else "fogactors run dlq-reaper",
         )
 
     queue = _queue(snapshot, DLQ)
     if queue and not queue.consumers:
-        wait = f" {count_of(queue.ready, 'dead letter')} {_waits(queue.ready)} for it." if queue.ready else ""
+        wait = f" {count_of(queue.ready, 'dead letter')} {_are(queue.ready)} waiting." if queue.ready else ""
         yield Problem(
             "no_reaper",
-            "no dlq-reaper runs",
-            f"New dead letters are in no list, and none is tried again.{wait}",
+            "dlq-reaper is not running",
+            f"New dead letters are neither listed nor retried.{wait}",
             "fogactors run dlq-reaper",
         )
 
@@ -197,9 +197,9 @@ def _check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
         last = letters.last
         yield Problem(
             "dead_letters",
-            f"{count_of(letters.count, 'dead letter')}, the last of {last.name or last.queue or 'unknown'}: "
+            f"{count_of(letters.count, 'dead letter')}, most recently from {last.name or last.queue or 'unknown'}: "
             f"{last.error or last.reason}",
-            "These were given up on. Look at them, then replay or purge them.",
+            "These messages failed permanently. Inspect them, then replay or purge them.",
             "fogactors dlq list",
         )
 
@@ -212,12 +212,12 @@ def _check_clocks(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "clock_skew",
             f"the clock of {node} is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's",
-            "Tasks do not depend on it, but the times in its log and its TLS do.",
+            "Tasks are not affected, but the node's log timestamps and TLS certificate checks are.",
             "timedatectl set-ntp true    (on that machine)",
         )
 
 
-# -- queues and their workers
+# -- Queues and their workers
 
 
 def _queue(snapshot: SystemStatus, name: str) -> QueueState | None:
@@ -225,7 +225,7 @@ def _queue(snapshot: SystemStatus, name: str) -> QueueState | None:
 
 
 def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
-    """Return the queues whose messages somebody has to take, without those of the reaper and of single processes."""
+    """Return the queues that need a consumer, excluding the reaper's queues and per-process control queues."""
     queues = snapshot.queues.queues if snapshot.queues else ()
     others = (DLQ, RESULTS_PENDING)
     return [
@@ -236,8 +236,10 @@ def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
 
 
 def _service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:
-    """Return the service and the tier whose tasks a queue holds; an empty service: tasks of none. `None`: it is another
-    queue."""
+    """Return the service and tier of a task queue, or `None` for any other queue.
+
+    The service is an empty string for tasks that do not belong to a service.
+    """
     light = tiers[0]
     if queue.startswith(WORK_PREFIX):
         name = next((queue.removesuffix(end) for end in (".high", ".low") if queue.endswith(end)), queue).removeprefix(
@@ -252,16 +254,16 @@ def _service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | N
 def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     target = _service_and_tier(queue.name, tiers)
     if target is None:
-        return f"start the program that reads {queue.name}"
+        return f"start the program that consumes {queue.name}"
     service, tier = target
     if not service:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
     option = () if tier == tiers[0] else ("--tier", tier)
-    return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # any client may name a queue
+    return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # Queue names are untrusted.
 
 
 def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
-    """Return whether a larger tier takes these tasks. Its executor reads the queue only while it has free slots."""
+    """Return whether a larger tier runs these tasks. Its executor consumes the queue only while it has free slots."""
     target = _service_and_tier(queue.name, snapshot.tiers)
     if target is None:
         return False
@@ -271,10 +273,11 @@ def _is_helped(queue: QueueState, snapshot: SystemStatus) -> bool:
     for beat in snapshot.processes or ():
         if beat.role == f"{WORKER}{service}" if service else beat.role.startswith("tier-executor"):
             served.update((beat.tier or "").split(","))
-    return tier not in served and not served.isdisjoint(larger)  # its own executor reads it always, unless paused
+    # The tier's own executor always consumes the queue, so if one is running, it must be paused.
+    return tier not in served and not served.isdisjoint(larger)
 
 
-# -- words
+# -- Pluralization
 
 
 def count_of(number: int, what: str) -> str:
@@ -282,9 +285,5 @@ def count_of(number: int, what: str) -> str:
     return f"{number:,} {what}{'' if number == 1 else 's'}"
 
 
-def _waits(number: int) -> str:
-    return "waits" if number == 1 else "wait"
-
-
-def _are(things: list[str]) -> str:
-    return "is" if len(things) == 1 else "are"
+def _are(number: int) -> str:
+    return "is" if number == 1 else "are"

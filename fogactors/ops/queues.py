@@ -1,7 +1,7 @@
-"""Read what waits in the queues of an installation, and how fast it moves.
+"""Read queue lengths and message rates from the broker.
 
-RabbitMQ tells it by its management API. Without one, passive declares give the lengths and the consumers. The broker of
-`fogactors up` tells it by a call, which that process serves beside its store.
+For RabbitMQ, the data comes from the management API. If the API is unavailable, passive declares provide the lengths
+and consumer counts. `fogactors up` provides the data through an RPC service that it runs alongside its store.
 """
 
 from __future__ import annotations
@@ -38,34 +38,34 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, RPC_PREFIX, delayed_s, due_
 from fogactors.wire.work import work_delay_queue, work_queue
 
 QUEUES: Final = "fogactors.queues"
-"""The service of a `fogactors up` that measures its queues."""
+"""The RPC service through which `fogactors up` reports its queue statistics."""
 MEASURE_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 10.0
 PAUSED_S: Final = 1.0
-"""Time for the store to say which queues are paused. The queues are shown without it, too."""
+"""The timeout for reading the paused queues from the store. If it expires, the queues are shown without that state."""
 AGED: Final = 20
-"""The longest queues of a RabbitMQ whose oldest message is estimated; each costs a request or two."""
+"""How many of RabbitMQ's longest queues get an estimate of their oldest message's age. Each costs a request or two."""
 SAMPLES: Final = ((600, 5), (3600, 60))
-"""The seconds for which RabbitMQ keeps samples by default, and the seconds between them."""
+"""RabbitMQ's default sample retention, as pairs of maximum age and sampling interval in seconds."""
 WORKER: Final = "worker-"
 """The prefix of the role in the heartbeats of a service's worker."""
 
 
 class QueueState(Struct, frozen=True, kw_only=True):
-    """A queue.
+    """The state of a queue. Optional fields are `None` if their value is unknown.
 
     Attributes:
-        ready: Messages that wait for a consumer.
-        held: Messages that consumers hold and have not settled; `None`: unknown, as in the other fields.
-        delayed: Messages whose delay is over, and which come back when the queue has room.
-        in_per_s: Messages that came, in a second.
-        out_per_s: Messages that were settled, in a second.
-        oldest_s: Seconds that the next message has waited. For RabbitMQ an estimate, see `oldest_s_of`.
+        ready: The number of messages that are waiting for a consumer.
+        held: The number of messages that were delivered to consumers but are not yet settled.
+        delayed: The number of messages whose delay has expired and that return once the queue has capacity.
+        in_per_s: Messages received per second.
+        out_per_s: Messages settled per second.
+        oldest_s: Seconds that the next message has waited. For RabbitMQ, this is an estimate; see `oldest_s_of`.
         consumed_by: The names of the consumers' connections.
-        max_length: The length from which on the queue is full.
-        drops_oldest: whether a full queue drops its oldest message. Others refuse the new one.
-        is_system: Whether it belongs to fogactors, and not to an application.
-        has_tasks: Whether executors consume it, so that it can be paused.
+        max_length: The length at which the queue is full.
+        drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting the new one.
+        is_system: Whether the queue belongs to fogactors rather than to an application.
+        has_tasks: Whether executors consume the queue, which means that it can be paused.
     """
 
     name: str
@@ -85,37 +85,38 @@ class QueueState(Struct, frozen=True, kw_only=True):
 
     @property
     def is_idle(self) -> bool:
-        """Return whether it is empty, and nothing went through it."""
+        """Whether the queue is empty and has no traffic."""
         return not (self.ready or self.held or self.delayed or self.in_per_s or self.out_per_s)
 
     @property
     def is_feed(self) -> bool:
-        """Return whether it keeps messages for anybody who wants to read them, so that they need no consumer."""
+        """Whether the queue keeps messages for optional readers, and therefore needs no consumer."""
         return self.name == DLQ_STREAM or (self.name in _FEEDS and not self.consumers)
 
     @property
     def backlog_s(self) -> float | None:
-        """Return the seconds until the messages that wait now are settled; `None`: unknown, or never."""
+        """Seconds until the current backlog is processed, or `None` if the rate is zero or unknown."""
         if not self.ready:
             return 0.0
         return self.ready / self.out_per_s if self.out_per_s else None
 
 
 _OWN: Final = control_queue("")
-"""The prefix of the queues that each process has for commands and answers."""
+"""The prefix of the per-process queues for commands and replies."""
 _CALLS: Final = f"{RPC_PREFIX}fogactors."
 """The prefix of the queues for calls that `fogactors up` serves."""
 _FEEDS: Final = ("results.success", "results.failed", "metrics.node")
 
 
 class Queues(Struct, frozen=True, kw_only=True):
-    """The queues, by name.
+    """The broker's queues, sorted by name.
 
     Attributes:
-        delayed: Messages whose delay runs. They are in queues for all, so which one they come back to is unknown.
-        note: Why some fields are unknown; empty: none is.
+        delayed: The number of messages whose delay has not expired. They are in shared delay queues, so their
+            destination queues are unknown.
+        note: The reason why some fields are unknown, or an empty string.
         lacks_dlq: Whether the broker reported that `dlq` does not exist. It is only set together with `note`.
-        journal_error: Why the broker of a `fogactors up` takes no messages, such as a full disk; empty: it does.
+        journal_error: The reason why `fogactors up` rejects messages, such as a full disk, or an empty string.
     """
 
     queues: tuple[QueueState, ...]
@@ -126,11 +127,11 @@ class Queues(Struct, frozen=True, kw_only=True):
 
 
 async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
-    """Return the queues of the broker, or those with these names or patterns.
+    """Return all queues on the broker, or only those that match the given names or patterns.
 
     Raises:
-        BusUnavailable: The broker does not answer.
-        AccessRefused: It refuses the login.
+        BusUnavailable: The broker does not respond.
+        AccessRefused: The broker rejected the login.
     """
     settings, paused = clients.settings, frozenset[str]()
     try:
@@ -149,8 +150,11 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
 
 
 def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
-    """Add what waits in the delay queue of a queue to that queue. Return the queues, and the sum of the delays that
-    they share."""
+    """Merge each dedicated delay queue into the state of its destination queue.
+
+    Returns:
+        The merged queues, and the total number of messages in the shared delay queues.
+    """
     by_name = {queue.name: queue for queue in found}
     delayed = sum(queue.ready for queue in by_name.values() if delayed_s(queue.name))
     queues = [
@@ -167,8 +171,10 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
 
 
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
-    """Return the queues without those that have nothing to do: the system's, and those that an application's queue has
-    beside it for its priorities and tiers. A feed without readers has nothing to do, however much it keeps."""
+    """Filter out idle system queues, and the idle priority and tier variants of application queues.
+
+    A feed without consumers counts as idle, regardless of its length.
+    """
     names = [each.name for each in queues]
 
     def is_folded(queue: QueueState) -> bool:
@@ -181,16 +187,16 @@ def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
 def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str, str]]) -> list[QueueState]:
     names: dict[str, set[str]] = {}
     for queue, name in consumers:
-        names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))  # our clients have two connections
+        names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))  # Our clients have two connections.
     return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
 
 
 async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str], *, paused: bool) -> None:
-    """Pause or resume task queues for all executors, also for those that start later.
+    """Pause or resume task queues for all executors, including those that start later.
 
     Raises:
         StoreError: The change could not be stored.
-        BusError: It is stored, but running executors were not told. Repeat it.
+        BusError: The change was stored, but running executors were not notified. Repeat the call.
     """
     for queue in queues:
         await (store.join if paused else store.leave)(PAUSED_QUEUES, queue)
@@ -214,7 +220,7 @@ async def _read_rabbitmq(settings: Settings) -> Queues:
 
 async def _estimate_oldest(management: Management, queue: str) -> float | None:
     oldest_s = 0.0
-    with suppress(AccessRefused):  # the queue was deleted meanwhile
+    with suppress(AccessRefused):  # The queue was deleted in the meantime.
         for age_s, every_s in SAMPLES:
             oldest_s = max(oldest_s, oldest_s_of(await management.samples(queue, age_s, every_s)))
             if oldest_s < age_s - 2 * every_s:
@@ -223,10 +229,10 @@ async def _estimate_oldest(management: Management, queue: str) -> float | None:
 
 
 def oldest_s_of(row: Mapping[str, Any]) -> float:
-    """Return the seconds that a queue's next message has waited at least, from the samples of the management API.
+    """Return a lower bound on the wait of a queue's next message, in seconds, from management API samples.
 
-    RabbitMQ does not tell it for quorum queues, and a look at the message would count as a delivery. But if more
-    messages waited at some time than were delivered since, one of them still waits.
+    RabbitMQ does not report this for quorum queues, and peeking at the message would count as a delivery. However, if
+    more messages were queued at some point than have been delivered since, at least one of them is still queued.
     """
     lengths: list[dict[str, int]] = row.get("messages_ready_details", {}).get("samples", [])
     counts: list[dict[str, int]] = row.get("message_stats", {}).get("deliver_get_details", {}).get("samples", [])
@@ -237,7 +243,7 @@ def oldest_s_of(row: Mapping[str, Any]) -> float:
 
 def state_of_row(row: Mapping[str, Any]) -> QueueState:
     """Return the state of a queue from its row in the management API."""
-    policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # a list, if there is none
+    policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # Without a policy, this is an empty list.
     arguments: dict[str, Any] = row.get("arguments") or {}
     lengths = [each for each in (policy.get("max-length"), arguments.get("x-max-length")) if each is not None]
     overflow = policy.get("overflow") or arguments.get("x-overflow")
@@ -258,7 +264,7 @@ def _rate(row: Mapping[str, Any], what: str) -> float:
 
 
 async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
-    """Ask for the queues that are known by name: those of the settings, and of the services whose workers beat."""
+    """Inspect the queues whose names are known: those in the settings, and those of services with a running worker."""
     known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
         store = await clients.open_store()
@@ -280,20 +286,20 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
 
 
 class Measure(Struct, frozen=True):
-    """The request to measure the queues for some seconds."""
+    """A request to measure the queues over a number of seconds."""
 
     seconds: float = MEASURE_S
 
 
 @asynccontextmanager
 async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerator[None]:
-    """Measure the queues of a broker when a command calls for it."""
+    """Serve requests for an embedded broker's queue statistics."""
 
     async def measure(request: Measure) -> Queues:
         before, started_at = broker.depths(), anyio.current_time()
         await anyio.sleep(request.seconds)
         passed_s = anyio.current_time() - started_at
-        # This call itself would be seen in the queues of such calls.
+        # Exclude the internal RPC queues, where this request itself would appear.
         depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
         queues = [it if it.is_feed else replace(it, oldest_s=_waited_s(broker.head(it.name))) for it in queues]
@@ -322,7 +328,7 @@ def _measured(before: QueueDepth | None, after: QueueDepth, passed_s: float) -> 
 
 
 class _Times(Struct):
-    """The times in a task, a call or an event."""
+    """The timestamp fields of a task, call or event."""
 
     not_before: UTC | None = None
     created: UTC | None = None
@@ -330,7 +336,7 @@ class _Times(Struct):
 
 
 def _waited_s(message: Message | None) -> float | None:
-    """Return the seconds since a message was made or became due; `None` if it does not say."""
+    """Return the seconds since a message was created or became due, or `None` if it has no timestamp."""
     with suppress(*BAD_VALUE):
         times = msgspec.json.decode(message.body if message else b"{}", type=_Times)
         if since := times.not_before or times.created or times.timestamp:

@@ -1,6 +1,7 @@
-"""Collect what an operator has to know of an installation: its broker, store, processes, queues and dead letters.
+"""Collect the status of an installation's broker, store, processes, queues and dead letters.
 
-`read_status` asks for it, and `fogactors.ops.problems` judges it. What does not answer is itself a fact.
+`read_status` takes a snapshot, and `fogactors.ops.problems` evaluates it. An unavailable server is recorded in the
+snapshot instead of raising an exception.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 
 CONNECT_S: Final = 3.0
-"""Time for the broker's connection. Somebody waits for the answer, and `[bus] boot_wait_s` is for programs."""
+"""The timeout for connecting to the broker. It is short because a user is waiting; `[bus] boot_wait_s` is too long."""
 LAST_ERRORS: Final = 3
 MIB: Final = 1 << 20
 UP: Final = "fogactors up"
 
 
 class BrokerNode(Struct, frozen=True, kw_only=True):
-    """A member of the RabbitMQ cluster. `alarms`: what it is short of, `memory` or `disk`."""
+    """A member of the RabbitMQ cluster. `alarms` lists its active resource alarms: `memory` or `disk`."""
 
     name: str
     running: bool
@@ -42,13 +43,13 @@ class BrokerNode(Struct, frozen=True, kw_only=True):
 
 
 class BrokerStatus(Struct, kw_only=True):
-    """The broker.
+    """The status of the broker.
 
     Attributes:
-        address: Its hosts, and the virtual host or the database.
-        kind: The program and its version.
-        error: Why it cannot be reached; empty: it can.
-        nodes: The members of the cluster; empty: unknown, or `fogactors up`.
+        address: The hosts and the virtual host.
+        kind: The server's name and version.
+        error: The reason why the broker is unreachable, or an empty string.
+        nodes: The members of the cluster. Empty if they are unknown or the broker is `fogactors up`.
     """
 
     address: str = field(name="place")
@@ -58,18 +59,19 @@ class BrokerStatus(Struct, kw_only=True):
 
 
 class StoreStatus(Struct, kw_only=True):
-    """The store.
+    """The status of the store. Optional fields are `None` if their value is unknown.
 
     Attributes:
-        address: Its hosts, and the virtual host or the database.
-        kind: The program and its version.
-        error: Why it cannot be reached; empty: it can.
-        write_error: Why it takes no writes; empty: it does.
-        role: `master` or `slave`, as Redis says; `None`: unknown, as in the other fields.
-        used_mb, max_mb: Its memory, and how much it may take; 0: as much as there is.
-        eviction: Redis' `maxmemory-policy`.
-        append_only: Redis' `appendonly`: whether it writes its data to disk.
-        sync: Redis' `appendfsync`.
+        address: The hosts and the database.
+        kind: The server's name and version.
+        error: The reason why the store is unreachable, or an empty string.
+        write_error: The reason why the store rejects writes, or an empty string.
+        role: The replication role that Redis reports: `master` or `slave`.
+        used_mb: The memory in use, in MiB.
+        max_mb: The memory limit in MiB, or 0 for no limit.
+        eviction: The Redis `maxmemory-policy` setting.
+        append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
+        sync: The Redis `appendfsync` setting.
     """
 
     address: str = field(name="place")
@@ -85,9 +87,13 @@ class StoreStatus(Struct, kw_only=True):
 
 
 class DeadLetterSummary(Struct, frozen=True, kw_only=True):
-    """The dead letters that nobody has replayed or purged: how many, and the newest.
+    """A summary of the dead letters that have been neither replayed nor purged.
 
-    `errors`: the newest letter of each of the last tasks that had one. `position`: of the index.
+    Attributes:
+        count: The number of these dead letters.
+        last: The newest dead letter.
+        position: The position of the index when the summary was computed.
+        errors: The newest dead letter for each of the task names that failed most recently.
     """
 
     count: int = field(default=0, name="parked")
@@ -97,7 +103,10 @@ class DeadLetterSummary(Struct, frozen=True, kw_only=True):
 
 
 class SystemStatus(Struct, kw_only=True):
-    """An installation. `at`: by the store's clock. `None`: unknown, because the broker or the store does not answer."""
+    """A snapshot of an installation.
+
+    `at` is measured by the store's clock. A field is `None` if the server that provides it is unavailable.
+    """
 
     at: datetime
     tiers: tuple[str, ...]
@@ -111,19 +120,19 @@ class SystemStatus(Struct, kw_only=True):
 async def read_status(
     settings: Settings, before: SystemStatus | None = None, bus: Bus | None = None, store: Store | None = None
 ) -> SystemStatus:
-    """Ask the broker and the store at the same time.
+    """Query the broker and the store concurrently, and return a snapshot.
 
     Args:
-        before: The last facts, for what has not changed since.
+        before: The previous snapshot. Data that has not changed is reused from it.
         bus: An open broker client to use instead of a new one.
         store: A store client to use instead of a new one.
 
     Raises:
-        AccessRefused: The broker refuses the login.
-        ConfigError: The store does, or the settings name none.
+        AccessRefused: The broker rejected the login.
+        ConfigError: The store rejected the login, or no store is configured.
     """
     if settings.store.url.startswith("memory:"):
-        raise ConfigError("[store] url names no store; name the Redis of the workers, e.g. by FOGACTORS_STORE__URL")
+        raise ConfigError("[store] url is memory://; point it at the workers' Redis, e.g. with FOGACTORS_STORE__URL")
     settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
     status = SystemStatus(
         at=datetime.now(UTC),
@@ -138,11 +147,11 @@ async def read_status(
 
 
 def _address(url: str) -> str:
-    """Return a URL without its login and its options."""
+    """Return a URL without its scheme, credentials and options."""
     return url.partition("://")[2].rpartition("@")[2].partition("?")[0]
 
 
-# -- the broker
+# -- Broker
 
 
 async def _read_broker(clients: Clients, status: SystemStatus) -> None:
@@ -173,7 +182,7 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
     )
 
 
-# -- the store
+# -- Store
 
 
 async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterSummary | None) -> None:
@@ -216,7 +225,7 @@ def _mb(size: int | None) -> float | None:
 
 async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
     position = await store.dlq.position()
-    if known is not None and known.position == position:  # reading all letters takes a while
+    if known is not None and known.position == position:  # Scanning all dead letters is slow.
         return known
     count, newest = 0, dict[str | None, DeadLetterEntry]()
     async for letters in find(store, Selection()):

@@ -1,4 +1,4 @@
-"""Apply the topology of the settings to a broker, for `fogactors topology` and for programs with their own queues."""
+"""Apply the configured topology to a broker. Used by `fogactors topology` and by programs that define queues."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from fogactors.errors import BusUnavailable, ConfigError
 from fogactors.wire.topology import Topology
 
 HOST_TIMEOUT_S: Final = 3.0
-"""Time for a broker's first answer, where another one may be asked."""
+"""The timeout for a broker's first response, after which the next host is tried."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """The result of `apply_topology`: the number of repaired differences, and those that are left."""
+    """The result of `apply_topology`: the number of changes applied, and the differences that remain."""
 
     topology: Topology
     applied: int
@@ -32,13 +32,13 @@ class Applied:
 
 
 def management_urls(settings: Settings) -> list[str]:
-    """Return `[bus] management_url`, or the usual port of each broker in `url`, with the same login."""
+    """Return `[bus] management_url`, or the default management URL of each host in `url`, with the same login."""
     if settings.bus.management_url:
         return [settings.bus.management_url]
     if settings.store.url.startswith("amqp"):
         raise ConfigError(
-            "the broker of `fogactors up` has its topology from the start; if this is a RabbitMQ, name a Redis, "
-            "too, e.g. by FOGACTORS_STORE__URL"
+            "`fogactors up` creates its topology at startup; if this broker is RabbitMQ, also specify a Redis URL, "
+            "e.g. with FOGACTORS_STORE__URL"
         )
     broker = parse_hosts(settings.bus.url)
     scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
@@ -50,11 +50,11 @@ def management_urls(settings: Settings) -> list[str]:
 
 @asynccontextmanager
 async def open_management(settings: Settings) -> AsyncGenerator[Management]:
-    """Connect to the management API of the first broker that answers: one of a cluster may be down.
+    """Connect to the management API of the first broker that responds, since some cluster nodes may be down.
 
     Raises:
-        BusUnavailable: None answers.
-        AccessRefused: It refuses the login.
+        BusUnavailable: No broker responds.
+        AccessRefused: The broker rejected the login.
     """
     urls, vhost = management_urls(settings), parse_hosts(settings.bus.url).vhost
     for url in urls:
@@ -66,7 +66,7 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
                 if url != urls[-1]:
                     continue
                 if isinstance(error, TimeoutError):
-                    text = f"{management} did not answer within {HOST_TIMEOUT_S:g} s; is [bus] management_url right?"
+                    text = f"{management} did not respond within {HOST_TIMEOUT_S:g} s; is [bus] management_url right?"
                     raise BusUnavailable(text) from None
                 raise
             yield management
@@ -74,17 +74,22 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
 
 
 async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> Applied:
-    """Create missing exchanges, queues and bindings, and update the policies. Deletes nothing, and can be repeated.
+    """Create missing exchanges, queues and bindings, and update the policies.
 
-    The broker is that of `[bus] url` and `management_url`, or for a `memory://` URL the one in this event loop.
+    This function deletes nothing and is safe to repeat. It uses the broker at `[bus] url` and `management_url`. For a
+    `memory://` URL, it uses the embedded broker of the current event loop.
 
     Args:
-        create_vhost: Also create the virtual host. The management API's user gets all permissions in it.
+        settings: The settings that define the topology and the broker.
+        create_vhost: Whether to also create the virtual host. The management API user gets all permissions in it.
+
+    Returns:
+        The number of changes applied, and the differences that remain.
 
     Raises:
-        ConfigError: A difference that the broker cannot change, such as a queue's type. Nothing was changed.
-        BusUnavailable: The broker does not answer.
-        AccessRefused: It refuses the login.
+        ConfigError: The broker cannot apply a change, such as a different queue type. Nothing was changed.
+        BusUnavailable: The broker does not respond.
+        AccessRefused: The broker rejected the login.
     """
     wanted = topology_of(settings)
     if settings.bus.is_embedded:

@@ -22,12 +22,13 @@ __all__ = ["CONSOLE", "ROLES", "ROOT", "UP", "WORK", "Health", "Role", "RoleCont
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """A role by its name.
+    """A named role.
 
     Attributes:
-        trees: Returns the role's trees on this node. Only `tier-executor` uses the names of the tiers.
-        beats: The role's own tree writes heartbeats; for others the heartbeat role runs in the same process.
-        runs_broker: The role starts the broker itself, so it does not wait for one, and `fogactors up` leaves it out.
+        trees: Returns the role's supervision trees on this node. Only `tier-executor` uses the tier names.
+        beats: Whether the role's own tree writes heartbeats. If not, the heartbeat role runs in the same process.
+        runs_broker: Whether the role starts the broker itself. Such a role does not wait for a broker, and
+            `fogactors up` omits it.
     """
 
     name: str
@@ -50,10 +51,10 @@ ROLES: dict[str, Role] = {
         Role("tier-executor", lambda context, tiers: tuple(tier_executor.tree(context, tier) for tier in tiers)),
     )
 }
-"""In start order: executors start last, so that they stop first."""
+"""All roles in start order. Executors start last, so that they stop first."""
 
 WORK: Final = ("heartbeat", "dlq-reaper", "tier-executor")
-"""The roles that run tasks, as `demo` and `submit` embed them."""
+"""The roles needed to run tasks, which `demo` and `submit` embed."""
 UP: Final = ("heartbeat", "dlq-reaper", metrics_sink.NAME, "tier-executor")
 """The roles of `fogactors up`."""
 ROOT: Final = "fogactors"
@@ -63,15 +64,15 @@ ROOT: Final = "fogactors"
 def up_tree(
     context: RoleContext, names: tuple[str, ...], tiers: tuple[str, ...], added_later: tuple[str, ...] = ()
 ) -> SupervisorSpec:
-    """Return one tree of several roles, each of which pauses by itself while its broker is unavailable.
+    """Return one tree for several roles. Each role pauses independently while the broker is unavailable.
 
     The reporter is the first child, so that it stops last and reports everything.
 
     Args:
-        context: What the roles are given.
-        names: The roles.
-        tiers: Those that the executors serve.
-        added_later: Services whose executors are added later. Heartbeats and reports count them, too.
+        context: The context passed to each role.
+        names: The names of the roles.
+        tiers: The tiers that the executors serve.
+        added_later: Services whose executors are added later. Heartbeats and reports include those executors.
     """
     running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
     running += [tier_executor.name_of(tier, service) for service in added_later for tier in tiers]
@@ -85,7 +86,7 @@ def up_tree(
 
 
 def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
-    """Return the name of a process: that of its only role or tier, or for several `worker-<service>` or `up`."""
+    """Name a process after its only role or tier. A process with several is named `worker-<service>` or `up`."""
     roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
     if len(roles) <= 1 and (roles or not service):
         return (roles or ["heartbeat"])[0]

@@ -30,22 +30,22 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoleContext:
-    """The configuration and services of a role. The program makes it once.
+    """The configuration and dependencies of a role. Each program creates one context.
 
     Attributes:
-        service: The service whose tasks the executors run; empty: those of the tiers' own queues.
-        create_bus: Returns a connection of its own for each tree, so that no tree can disturb another's.
-        history: The limits that the reaper sets for the history of tasks; None: it sets none.
-        serve_metrics: Starts the metrics server. Injected, because only `observe` knows Prometheus.
-        memory: The memory of this process, shared by the executors of all its tiers.
-        health: Where a role adds what probes report.
-        request_stop: Asks the program to stop, as SIGTERM does; called by the command `drain`.
-        broker_node: Returns the RabbitMQ node whose heartbeat this process writes, such as `rabbit@rabbitmq1`; empty:
-            none is up. Called from the heartbeat's thread.
-        executors: The paths of the executors in this process.
-        process: The name of this process in its heartbeats, so that several on one node do not overwrite each other's.
-        cluster: The configuration of node-sentinel.
-        definitions: Returns what RabbitMQ is to import (its definitions.json), without queues or with them.
+        service: The service whose tasks the executors run. If empty, they consume the tiers' own queues.
+        create_bus: Returns a dedicated connection for each tree, so that trees cannot interfere with each other.
+        history: The task history limits that the reaper applies, or `None` to apply no limits.
+        serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
+        memory: This process's memory budget, shared by the executors of all its tiers.
+        health: The registry to which a role adds its health checks.
+        request_stop: Asks the program to stop, as SIGTERM does. The `drain` command calls it.
+        broker_node: Returns the RabbitMQ node whose heartbeat this process writes, such as `rabbit@rabbitmq1`, or an
+            empty string if no node is up. It is called from the heartbeat thread.
+        executors: The actor paths of the executors in this process.
+        process: The name of this process in its heartbeats, which keeps processes on the same node distinct.
+        cluster: The configuration of `node-sentinel`.
+        definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
     """
 
     node: str
@@ -80,14 +80,14 @@ class RoleContext:
 
 
 def controlled(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
-    """Return the tree of a role: its link, its children, and last the actor that receives commands."""
+    """Return a role's tree: the link, then the given children, then the actor that receives commands."""
     return with_link(context, id, bus, *children, control_child(bus, context.node, id, {"drain": context.on_drain}))
 
 
 def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> SupervisorSpec:  # noqa: A002
     """Return a tree that needs the broker. It restarts with its link, and is not ready while there is no connection.
 
-    An unavailable broker is no bug, so the tree pauses instead of failing.
+    A broker outage is not a bug, so the tree pauses instead of failing.
     """
     state = LinkState()
     context.health.ready(f"broker/{id}", lambda: None if bus.is_open else f"not connected: {state.error}")

@@ -1,7 +1,7 @@
-"""The health of a process as probes see it: whether it lives, and whether it is ready for work.
+"""Liveness and readiness checks for a process.
 
-Checks are small functions that answer at once from what is known already. They are called on the event loop, and a
-thread reads the results and answers probes (`fogactors.observe.probe`), so that it can also report a loop that hangs.
+A check is a small function that returns immediately, using only cached state. Checks run on the event loop. A separate
+thread (`fogactors.observe.probe`) serves their results to probes, so that it can also report a blocked loop.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fogactors.role_config import HeartbeatConfig
 from fogactors.store import Store
 
 Check = Callable[[], str | None]
-"""Returns the problem in a few words; `None`: there is none."""
+"""A function that returns a short description of a problem, or `None` if there is no problem."""
 
 ProbeKind = Literal["livez", "readyz"]
 
@@ -32,7 +32,7 @@ STORE_TIMEOUT_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The answer to a probe. `checks` maps the name of each check to `ok` or its problem."""
+    """The response to a probe. `checks` maps the name of each check to `ok` or a description of the problem."""
 
     checks: dict[str, str]
 
@@ -42,22 +42,24 @@ class Report:
 
 
 class Health:
-    """The checks of one process. It lives while its event loop turns, and is ready when every check passes as well.
+    """The health checks of one process.
 
-    An unavailable broker therefore does not have a process restarted that only waits for it. `dead_s`: seconds after
-    which a silent loop counts as dead, as for the heartbeat. With a small value a handler that blocks for a moment
-    would have a healthy container killed.
+    The process is live while its event loop is responsive, and ready if every check also passes. A broker outage
+    therefore does not cause a restart of the processes that are waiting for the broker.
+
+    `dead_s` is the number of seconds after which a blocked loop counts as dead, as it does for the heartbeat. If it is
+    too small, a handler that blocks briefly can get a healthy container killed.
     """
 
     def __init__(self, *, dead_s: float = HeartbeatConfig().loop_dead_s) -> None:
         self.dead_s = dead_s
         self.program = "starting"
-        """The state of the program as a whole; `ok`: everything is up."""
+        """The overall state of the program, which is `ok` once everything has started."""
         self._checks: dict[str, Check] = {}
         self._results: dict[str, str] = {}
 
     def ready(self, name: str, check: Check) -> None:
-        """Add a check, or replace the one of this name."""
+        """Add a readiness check, replacing any check with the same name."""
         self._checks[name] = check
 
     def run_checks(self) -> None:
@@ -65,30 +67,32 @@ class Health:
         self._results = {name: _run_check(check) for name, check in self._checks.items()}
 
     def report(self, question: ProbeKind, silent_s: float) -> Report:
-        """Return the last results, from any thread. `silent_s`: seconds since the loop has turned."""
-        checks = {LOOP: OK if silent_s < self.dead_s else f"it has not turned for {silent_s:.0f} s"}
+        """Return the latest results. This is thread-safe. `silent_s` is the time in seconds since the loop last ran."""
+        checks = {LOOP: OK if silent_s < self.dead_s else f"blocked for {silent_s:.0f} s"}
         if question == "readyz":
             # A check that has not run yet must not count as passed.
-            checks |= {PROGRAM: self.program} | dict.fromkeys(tuple(self._checks), "not asked yet") | self._results
+            checks |= {PROGRAM: self.program} | dict.fromkeys(tuple(self._checks), "not checked yet") | self._results
         return Report(checks)
 
 
 def _run_check(check: Check) -> str:
     try:
         return check() or OK
-    except Exception as error:  # a check that fails itself must not hide the others
+    except Exception as error:  # A check that raises must not hide the other results.
         return f"{type(error).__name__}: {error}"
 
 
 class StoreWatch(Actor[Any]):
-    """Asks the store every two seconds whether it takes writes. Its clients have no lasting connection whose loss would
-    show, and a full store still answers. It runs only if probes are configured."""
+    """An actor that checks every two seconds whether the store accepts writes. It runs only if probes are configured.
+
+    Polling is necessary because store clients have no persistent connection to monitor, and a full store still replies.
+    """
 
     def __init__(self, store: Store, health: Health, interval_s: float) -> None:
         self._interval_s = interval_s
         self._store = store
         self._health = health
-        self._error: str | None = "not asked yet"
+        self._error: str | None = "not checked yet"
 
     async def on_start(self) -> None:
         self._health.ready(STORE, lambda: self._error)
@@ -107,6 +111,6 @@ class StoreWatch(Actor[Any]):
 
 
 def store_watch(store: Store, health: Health, interval_s: float = 2.0) -> SupervisorSpec:
-    """Return a tree beside those of the roles, so that its failure does not affect them."""
+    """Return a separate tree for the store check, so that its failure does not affect the roles."""
     child = ChildSpec(id="store", factory=lambda: StoreWatch(store, health, interval_s))
     return SupervisorSpec(id="probe", exceeded="pause", children=(child,))

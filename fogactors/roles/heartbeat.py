@@ -1,8 +1,8 @@
-"""`heartbeat`: reports that this process is alive, and notices when its event loop is not.
+"""`heartbeat` reports that this process is alive, and detects a blocked event loop.
 
-A thread writes the heartbeat, because a handler that blocks the loop for a second must not make a healthy node look
-dead. Each heartbeat says how late the loop runs. When the loop has not turned for `loop_dead_s` the heartbeats stop, or
-the thread would hide a dead loop for ever. A process that stops in order deletes its last one.
+A thread writes the heartbeats, because a handler that blocks the loop for a second must not make a healthy node look
+dead. Each heartbeat includes the loop's lag. Heartbeats stop once the loop has been blocked for `loop_dead_s`;
+otherwise the thread would hide a dead loop forever. A process deletes its last heartbeat when it stops gracefully.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from fogactors.tasks.event_log import log_event
 from fogactors.tasks.executor.run_queue import Load
 
 TICK_S: Final = 0.2
-"""Seconds between two signs of life of the loop."""
+"""The interval in seconds at which the event loop signals that it is responsive."""
 RETRY_S: Final = 1.0
-"""Seconds after a failed write: when the store has recovered it should soon know which nodes live."""
+"""The retry delay in seconds after a failed write. It is short, so that a recovered store soon lists all live nodes."""
 
 
 class LoopBlocked(Struct, frozen=True, kw_only=True):
-    """The event loop has not turned for `blocked_s`.
+    """The event loop has been blocked for `blocked_s` seconds.
 
-    `task_name` names the task that holds it, `location` the file, line and function at that moment. The thread logs it
-    immediately; subscribers receive it when the loop resumes.
+    `task_name` is the task that is blocking it, and `location` is the file, line and function being executed. The
+    heartbeat thread logs the event immediately. Subscribers receive it when the loop resumes.
     """
 
     at: datetime
@@ -90,7 +90,7 @@ class ClockSynchronized(Struct, frozen=True, kw_only=True):
 
 
 class _HeartbeatThread:
-    """Writes heartbeats and watches the event loop from outside. It reads what the loop writes and never waits for it.
+    """The thread that writes heartbeats and monitors the event loop. It reads shared state and never awaits the loop.
 
     `emit` passes an event to the loop.
     """
@@ -120,7 +120,7 @@ class _HeartbeatThread:
             if self.is_leaving and self._written is not None:
                 with suppress(StoreError):  # it expires by itself
                     self._writer.withdraw(self._written)
-        except Exception as error:  # nobody is told when a thread ends: the actor looks, and fails with this error
+        except Exception as error:  # Nothing reports a thread's exit, so the actor polls and fails with this error.
             self.error = error
         finally:
             self._writer.close()
@@ -133,7 +133,7 @@ class _HeartbeatThread:
             now = time.monotonic()
             silent_s = now - self.last_tick
             self._check_loop(silent_s)
-            if self.loads and not has_loads:  # the first heartbeat that says what the node can do is sent at once
+            if self.loads and not has_loads:  # Send a heartbeat as soon as the node's capacity is known.
                 next_beat, has_loads = now, True
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
@@ -172,14 +172,14 @@ class _HeartbeatThread:
         if (abs(beat.clock_skew_s) >= SKEW_WARNING_S) != self._skewed:
             self._skewed = not self._skewed
             if self._skewed:
-                advice = f"{skew_text(beat.clock_skew_s)}; set it, e.g. by NTP"
+                advice = f"{skew_text(beat.clock_skew_s)}; synchronize it, for example with NTP"
                 self._emit(ClockSkewed(at=beat.at, node=node, skew_s=beat.clock_skew_s, error=advice))
             else:
                 self._emit(ClockSynchronized(at=beat.at, node=node, skew_s=beat.clock_skew_s))
         return not error
 
     def _check_loop(self, silent_s: float) -> None:
-        """Report a loop that has been silent for too long, once each time."""
+        """Report a loop that has been blocked for too long, once per occurrence."""
         if silent_s < self._context.heartbeat.loop_blocked_s:
             self._alarmed = False
         elif not self._alarmed:
@@ -197,7 +197,7 @@ class _HeartbeatThread:
 
 
 class HeartbeatActor(Actor[Any]):
-    """Owns the thread, shows it that the loop turns, and asks this process's executors for their load."""
+    """The actor that owns the heartbeat thread, signals that the loop is responsive, and polls the executors' load."""
 
     def __init__(self, context: RoleContext) -> None:
         self._context = context
@@ -223,19 +223,19 @@ class HeartbeatActor(Actor[Any]):
             tasks.cancel_scope.cancel()
         if self.ctx.stop_requested:
             raise StopRequested
-        raise ActorError(f"the heartbeat's thread ended: {self._heartbeat.error!r}") from self._heartbeat.error
+        raise ActorError(f"the heartbeat thread exited: {self._heartbeat.error!r}") from self._heartbeat.error
 
     async def _ask_executors(self) -> None:
         while self._context.executors:
             self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
-            # Executors start later than this actor: ask often until they answer, because the heartbeats wait for it.
+            # Executors start after this actor. Poll frequently until they reply, because heartbeats need their load.
             await anyio.sleep(self._context.heartbeat.interval_s / 2 if self._heartbeat.loads else TICK_S)
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # After a crash the last heartbeat stays until it expires, so that others can see the crash.
         self._heartbeat.is_leaving = self.ctx.stop_requested
         self._heartbeat.stopped.set()
-        # The thread may be blocked by a write to a store that is unavailable. It is a daemon and ends with the process.
+        # The thread may be blocked writing to an unavailable store. It is a daemon, so it exits with the process.
         with anyio.move_on_after(1.0, shield=True):
             await anyio.to_thread.run_sync(self._heartbeat.thread.join, 1.0, abandon_on_cancel=True)
 

@@ -12,7 +12,7 @@ from fogactors.tasks.worker import EXECUTOR, build_worker
 
 
 def name_of(tier: str, service: str = "") -> str:
-    """Return the name of an executor's tree: `tier-executor-light`, or `tier-executor-light-shop` of a service."""
+    """Return the name of an executor's tree: `tier-executor-light`, or `tier-executor-light-shop` for a service."""
     return "-".join(filter(None, ("tier-executor", tier, service)))
 
 

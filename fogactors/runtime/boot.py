@@ -1,14 +1,14 @@
-"""Run a program: the event loop, signals, the shutdown deadline, and errors as one line and an exit code.
+"""Run a program: set up the event loop, handle signals and the shutdown deadline, and map errors to exit codes.
 
-| code | meaning |
+| Code | Meaning |
 |---|---|
-| 0 | stopped as asked |
-| 1 | the work itself failed (a submitted task, a demo that lost something) |
-| 2 | configuration or arguments, or refused by the broker |
-| 3 | broker unreachable at boot |
-| 4 | restart intensity exceeded |
-| 5 | stuck: the shutdown budget ran out, or an actor did not end |
-| 130, 143 | a second SIGINT or SIGTERM |
+| 0 | The program stopped on request. |
+| 1 | The work failed, for example a submitted task or a demo that lost tasks. |
+| 2 | The configuration or arguments are invalid, or the broker denied access. |
+| 3 | The broker was unreachable at startup. |
+| 4 | The restart intensity was exceeded. |
+| 5 | The shutdown timed out, or an actor did not stop. |
+| 130, 143 | A second SIGINT or SIGTERM was received. |
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ EXIT_STUCK: Final = 5
 EXIT_PIPE: Final = 141
 _PR_SET_DUMPABLE: Final = 4
 GC_AFTER: Final = 20_000
-"""New objects until Python looks for cycles."""
+"""The number of new objects that triggers a garbage collection."""
 
 
 class Stopping:
-    """The request to stop, from the first signal or from an actor that is stuck. It sets `event`."""
+    """A shutdown request, which the first signal or a stuck actor triggers. It sets `event`."""
 
     def __init__(self, budget_s: float, events: Events | None = None) -> None:
         self.event = anyio.Event()
@@ -54,19 +54,21 @@ class Stopping:
             events.subscribe(self._on_stuck, lambda kind: issubclass(kind, ChildStuck))
 
     async def watch_signals(self) -> None:
-        """Request a stop at the first SIGINT or SIGTERM, and end the process at once at the second: the broker then
-        delivers unfinished tasks again. Run it in a task group."""
+        """Request a stop on the first SIGINT or SIGTERM, and exit immediately on the second.
+
+        After an immediate exit, the broker redelivers unfinished tasks. Run this method in a task group.
+        """
         with anyio.open_signal_receiver(*SIGNALS) as signals:
             async for number in signals:
                 if self.event.is_set():
                     if anyio.current_time() - self._requested_at < REPEAT_S:
                         continue
-                    _exit_now(128 + number, "stopped at once by a second signal; unfinished tasks are delivered again")
-                print(f"fogactors: {signal.Signals(number).name}, draining; again to stop at once", file=sys.stderr)
+                    _exit_now(128 + number, "stopped by a second signal; unfinished tasks will be redelivered")
+                print(f"fogactors: {signal.Signals(number).name}, draining; repeat to stop now", file=sys.stderr)
                 self.request()
 
     def request(self, code: int = 0) -> None:
-        """Request a stop, after which the process ends with this exit code, within its budget."""
+        """Request a stop. The process must then exit within the shutdown timeout, and uses this exit code."""
         if not self.event.is_set():
             self.code = code
             self._requested_at = anyio.current_time()
@@ -74,12 +76,12 @@ class Stopping:
             self.event.set()
 
     def _on_stuck(self, _: object) -> None:
-        # An actor that ignores its cancellation can only be replaced with the process.
+        # The only way to replace an actor that ignores cancellation is to restart the process.
         self.request(EXIT_STUCK)
 
     def _start_deadline(self) -> None:
-        text = f"did not stop within {self._budget_s:g} s; unfinished tasks are delivered again"
-        # A thread, because the event loop itself may be stuck.
+        text = f"did not stop within {self._budget_s:g} s; unfinished tasks will be redelivered"
+        # Use a thread, because the event loop itself may be stuck.
         timer = threading.Timer(self._budget_s, _exit_now, (EXIT_STUCK, text))
         timer.daemon = True
         timer.start()
@@ -100,8 +102,8 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
 def run_loop(main: Callable[[], Awaitable[T]]) -> T:
     """Run `main`, on uvloop if it is installed, and return its result."""
     _hide_memory()
-    # Messages are many small objects that live for milliseconds. With Python's default of 700 looking for cycles among
-    # them takes a tenth of the time. `tasks.garbage` limits the memory that cycles can hold in the meantime.
+    # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
+    # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
     gc.set_threshold(GC_AFTER)
     use_uvloop = find_spec("uvloop") is not None
 
@@ -113,15 +115,14 @@ def run_loop(main: Callable[[], Awaitable[T]]) -> T:
 
 
 def notify_ready() -> None:
-    """Tell systemd that this process is up, if its unit asks for that."""
+    """Notify systemd that this process is ready, if its unit expects a notification."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, suppress(OSError):
             systemd.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
 
 
 def _hide_memory() -> None:
-    """Prevent other processes of this account, such as tasks in worker processes, from reading the passwords in our
-    memory and environment.
+    """Prevent this user's other processes, such as tasks, from reading passwords in our memory and environment.
 
     Works only on Linux, and not against root. It also prevents debugging and core dumps.
     """
@@ -132,14 +133,17 @@ def _hide_memory() -> None:
 
 
 def _on_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Ignore failed lookups of host names: uvloop does not cancel them with their connect, so an unavailable store
-    would log a traceback every few seconds."""
+    """Handle unretrieved event loop errors, ignoring failed host name lookups.
+
+    uvloop does not cancel a lookup when its connection attempt is canceled, so a store outage would otherwise log a
+    traceback every few seconds.
+    """
     if not isinstance(context.get("exception"), socket.gaierror):
         loop.default_exception_handler(context)
 
 
 def report(error: BaseException, *, debug: bool) -> int:
-    """Print an error as one line, with `debug` also the traceback, and return the exit code."""
+    """Print an error as one line and return the exit code. If `debug` is true, also print the traceback."""
     causes = leaves(error)
     if any(isinstance(cause, BrokenPipeError) for cause in causes):
         # The reader of our output has stopped, as `head` does. Discard what is left in the buffer.
@@ -147,18 +151,18 @@ def report(error: BaseException, *, debug: bool) -> int:
         return EXIT_PIPE
     if debug:
         print(printable("".join(traceback.format_exception(error)), keep="\n\t"), file=sys.stderr, end="")
-    # Other errors than ours are bugs, whose type is important.
+    # Any error other than a `FogError` is a bug, so include its type.
     lines = [
         str(each) if isinstance(each, FogError) and str(each) else f"{type(each).__name__}: {each}" for each in causes
     ]
     for line in dict.fromkeys(lines):  # many tasks may fail for the same reason
         print(f"fogactors: {printable(line)}", file=sys.stderr)
     if not debug and any(not isinstance(cause, FogError) for cause in causes):
-        print("fogactors: this is a bug; --debug shows where", file=sys.stderr)
+        print("fogactors: this is a bug; use --debug to show the traceback", file=sys.stderr)
     return exit_code(error)
 
 
 def _exit_now(code: int, reason: str) -> None:
-    """End the process at once: a hung thread of a library would delay an orderly exit."""
+    """Exit immediately, because a hung library thread could delay a normal exit."""
     print(f"fogactors: {reason}", file=sys.stderr, flush=True)
     os._exit(code)

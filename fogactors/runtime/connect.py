@@ -106,7 +106,7 @@ class Clients:
         try:
             await self.bus.open(timeout=max(1.0, self.settings.bus.boot_wait_s if timeout is None else timeout))
         except (BusUnavailable, AccessRefused) as error:
-            verb = "refuses" if isinstance(error, AccessRefused) else "cannot be reached"
+            verb = "refused access" if isinstance(error, AccessRefused) else "cannot be reached"
             raise type(error)(f"the broker ([bus] url) {verb}: {error}") from error
         return self.bus
 
@@ -236,5 +236,5 @@ async def _check_topology(bus: Bus, required: Topology) -> None:
         with suppress(AccessRefused):  # A role does not need permission to declare.
             await bus.declare(replace(required, bindings=()))
     except TopologyMismatch as error:
-        text = f"the broker has another topology: {error}; `fogactors topology diff` lists all that is different"
+        text = f"the broker has a different topology: {error}; `fogactors topology diff` lists all differences"
         raise TopologyMismatch(text) from error

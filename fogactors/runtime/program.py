@@ -54,12 +54,12 @@ from fogactors.wire import Topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, topology_for_roles
 
 START_S: Final = 30.0
-"""Seconds for the start of one executor."""
+"""The timeout in seconds for starting one executor."""
 
 
 @dataclass(slots=True)
 class Program:
-    """A running program. `tiers`: those that it serves."""
+    """A running program, which serves the tiers in `tiers`."""
 
     settings: Settings
     system: ActorSystem
@@ -88,25 +88,25 @@ class Program:
         journal: Journal | None = None,
         is_shared: bool = False,
     ) -> AsyncGenerator[Program]:
-        """Import the task modules, connect, start the tree of these roles, and stop it on leaving.
+        """Import the task modules, connect, and run the tree of these roles until the block exits.
 
         Args:
-            tiers: Those that this process serves, by default all.
-            request_stop: Called by the command `drain`.
-            stop: Ends the wait for the broker.
-            health: What probes are told, if there are any.
-            needs: The access roles whose part of the topology must be there, by default these roles'.
-            service: Executors run its tasks, instead of the tiers'.
+            tiers: The tiers that this process serves. Defaults to all tiers.
+            request_stop: Called by the `drain` command.
+            stop: An event that cancels the wait for the broker.
+            health: The health checks reported to probes, if any.
+            needs: The access roles whose part of the topology must exist. Defaults to `roles`.
+            service: The service whose tasks the executors run, instead of consuming the tiers' own queues.
             added_later: The names of the services whose executors `serve` will add.
-            journal: Where a broker and a store in this process keep what they have.
-            is_shared: Whether other processes can use the broker in this one.
+            journal: The journal in which the embedded broker and store persist their data.
+            is_shared: Whether other processes can use the embedded broker.
 
         Raises:
-            ConfigError: Also for a task whose time limit is too long.
-            StartFailed, RestartIntensityExceeded: And what `wait_for_servers` raises.
+            ConfigError: The configuration is invalid, for example because a task's time limit is too long.
+            StartFailed, RestartIntensityExceeded: The tree failed. Errors from `wait_for_servers` also propagate.
         """
         if settings.bus.is_embedded and not is_shared:
-            # There is no other executor that could know a name, and no console that could read a history.
+            # No other executor could run an unknown task, and no console could read the history.
             tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
             settings = replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
@@ -114,7 +114,7 @@ class Program:
             raise ConfigError(finding.text)
         if "tier-executor" in roles:
             _check_budget(settings, tiers)
-        # The console starts without a broker: it is there to say that the broker is down.
+        # The console starts without a broker, so that it can report a broker outage.
         needs_broker = CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles)
         async with AsyncExitStack() as stack:
             if settings.bus.is_embedded:
@@ -169,12 +169,14 @@ class Program:
         await root.ask(StartChild(tree), timeout=START_S)
 
     async def drain(self) -> None:
-        """Drain all executors at the same time. A supervisor stops its children one by one, so without this several
-        full executors in one process would need the sum of their drains."""
+        """Drain all executors concurrently.
+
+        A supervisor stops its children one at a time, so shutdown would otherwise take the sum of their drain times.
+        """
 
         async def stop(supervisor: Ref[Any], timeout: float) -> None:
-            with suppress(ActorError):  # down already, or its supervisor is: then there is nothing to drain
-                # Forgotten as well: a link that fails while it or another tier drains must not bring it back.
+            with suppress(ActorError):  # The executor or its supervisor is already down, so there is nothing to drain.
+                # Remove the child too, so that a link failure during any tier's drain does not restart it.
                 await supervisor.ask(RemoveChild(EXECUTOR), timeout)
 
         self.context.health.program = "stopping"
@@ -206,13 +208,13 @@ def _required_topology(settings: Settings, roles: tuple[str, ...], tiers: tuple[
 
 
 def _check_budget(settings: Settings, served: tuple[str, ...] | None) -> None:
-    """So that a task may take what its tier promises. Raises `ConfigError`."""
+    """Raise `ConfigError` if `[node] memory_mb` is less than the memory that a served tier guarantees its tasks."""
     budget_mb = settings.node.memory_mb
     for tier in settings.tiers:
         if 0 < budget_mb < tier.memory_mb and (served is None or tier.name in served):
             raise ConfigError(
                 f"[node] memory_mb = {budget_mb} is less than [tiers.{tier.name}] memory_mb = {tier.memory_mb}, and "
-                f"this process serves that tier; raise it, or name other tiers with --tier"
+                f"this process serves that tier; increase it, or select other tiers with --tier"
             )
 
 
@@ -223,7 +225,7 @@ def role_context(
     health: Health | None = None,
     service: str = "",
 ) -> RoleContext:
-    """Return what roles are given, from the settings."""
+    """Build the context for the roles from the settings."""
     settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
     memory_mb = task_memory_mb(settings.node.memory_mb, memory_limit_mb())
 
@@ -231,7 +233,7 @@ def role_context(
         return ProcessPool(size, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
 
     def serve(reports: Reports) -> MetricsServer:
-        from fogactors.observe.metrics import serve_metrics  # only one role has a use for Prometheus' library
+        from fogactors.observe.metrics import serve_metrics  # Only one role needs the Prometheus library.
 
         return serve_metrics(settings.metrics.host, settings.metrics.port, reports)
 
@@ -259,7 +261,7 @@ def role_context(
 
 
 def executor_configs(settings: Settings, store: Store, service: str = "") -> Callable[[str], ExecutorConfig]:
-    """Return a function that makes the configuration of a tier's executor, for the tasks of a service or of none."""
+    """Return a function that creates a tier's executor configuration, for a service's tasks or those of `@task`."""
     # A setting and the field that receives it have the same name. `feed` is converted below.
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)

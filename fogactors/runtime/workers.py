@@ -22,11 +22,11 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 class WorkerExited(FogError):
-    """A worker's process ended without a stop."""
+    """A worker process exited unexpectedly."""
 
 
 class CommandActor(Actor[Any]):
-    """Runs `fogactors <args>` as a process, and fails when it ends. A stop sends SIGTERM and waits for the drain."""
+    """An actor that runs `fogactors <args>` and fails if it exits. A stop sends SIGTERM and waits for the drain."""
 
     def __init__(self, args: tuple[str, ...], env: dict[str, str], shutdown_s: float) -> None:
         self._args = args
@@ -35,7 +35,7 @@ class CommandActor(Actor[Any]):
 
     async def run(self) -> None:
         command = [sys.executable, "-m", "fogactors", *self._args, "--parent", str(os.getpid())]
-        # In a session of its own, so that Ctrl-C reaches only this process, which then stops its workers in order.
+        # Use a separate session, so that Ctrl-C reaches only this process, which then stops its workers gracefully.
         process = await anyio.open_process(
             command, stdin=DEVNULL, stdout=None, stderr=None, env=self._env, start_new_session=True
         )
@@ -54,16 +54,16 @@ class CommandActor(Actor[Any]):
                     await process.wait()
         if self.ctx.stop_requested:
             raise StopRequested
-        raise WorkerExited(f"`fogactors {' '.join(self._args)}` ended with {_describe_exit(process.returncode)}")
+        raise WorkerExited(f"`fogactors {' '.join(self._args)}` terminated with {_describe_exit(process.returncode)}")
 
 
 def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None) -> SupervisorSpec:
-    """Return a tree with an executor for each tier and a reaper, each in a process that is restarted when it ends."""
+    """Return a tree with a reaper and one executor per tier, each in a process that is restarted if it exits."""
     overrides = {
         "bus.url": settings.bus.url,
         "store.url": settings.store.url,
         "log.level": settings.log.level,
-        "probe.port": "0",  # several processes cannot share a port, and these are supervised
+        "probe.port": "0",  # The processes cannot share a port, and are already supervised.
     }
     env = override(os.environ, overrides)
     options = ("--config", config) if config else ()
@@ -87,11 +87,11 @@ def worker_tree(settings: Settings, modules: tuple[str, ...], config: str | None
 
 
 def stop_with(parent: int) -> None:
-    """Get SIGTERM when the parent process ends, also when it is killed. Works only on Linux."""
+    """Arrange to receive SIGTERM when the parent process exits, even if it is killed. Works only on Linux."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGTERM), 0, 0, 0)
-    if os.getppid() != parent:  # it ended before the call
-        raise WorkerExited(f"the process {parent} that started this one is gone")
+    if os.getppid() != parent:  # The parent exited before the call.
+        raise WorkerExited(f"the parent process {parent} has exited")
 
 
 def _describe_exit(code: int | None) -> str:

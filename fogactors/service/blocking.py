@@ -1,4 +1,4 @@
-"""A service for programs without `await`: `shop.blocking.submit(charge, "order-7", 1250).result(timeout=10)`."""
+"""The synchronous interface to a service: `shop.blocking.submit(charge, "order-7", 1250).result(timeout=10)`."""
 
 from __future__ import annotations
 
@@ -29,10 +29,13 @@ R = TypeVar("R")
 
 
 class BlockingService(Facade["Service"]):
-    """A service whose methods block. They may be called from any thread, and connect at the first use.
+    """The synchronous interface to a `Service`, available as `Service.blocking`.
 
-    The connection is closed at the end of the program, or by `disconnect()`. The methods raise what those of `Service`
-    raise.
+    The methods are thread-safe and connect on first use. They raise the same errors as the corresponding methods of
+    `Service`. The connection is closed when the program exits or when you call `disconnect()`.
+
+    Args:
+        service: The service to wrap.
     """
 
     def __init__(self, service: Service) -> None:
@@ -46,12 +49,28 @@ class BlockingService(Facade["Service"]):
         return self._service
 
     def connect(self) -> None:
-        """Connect, unless the service runs in another event loop of this process, which is used then."""
+        """Connect the service, unless it already runs in another event loop of this process.
+
+        In that case, calls are forwarded to that event loop.
+
+        Raises:
+            BusUnavailable: No broker was reachable within `[bus] boot_wait_s`.
+            AccessRefused: The broker rejected the username or password.
+            TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
+            ConfigError: The settings are invalid, or the call would block a running event loop.
+        """
         if self._service.connection.pinned_loop is None or self.is_connected:
             super().connect()
 
     def ask(self, function: Callable[[Service], Awaitable[R]]) -> R:
-        """Call `function` where the service is connected, and wait for what it returns."""
+        """Run an asynchronous function in the event loop that holds the service's connection.
+
+        Args:
+            function: The function to run. It receives the service.
+
+        Returns:
+            The function's return value.
+        """
         loop = self._service.connection.pinned_loop
         if loop is None or self.is_connected:
             return super().ask(function)
@@ -70,12 +89,21 @@ class BlockingService(Facade["Service"]):
     def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]: ...
     @step_decoder(_restore_handle)
     def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]:
-        """Publish a call of a task; returns when the broker has it. Or submit a flow, as `Flow.submit` does."""
+        """Submit a task or a flow, and block until the broker confirms it. See `Service.submit`.
+
+        Args:
+            task: The task or flow to submit.
+            *args: Positional arguments for the task. A flow does not accept arguments.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            A blocking handle for the task or flow.
+        """
         if not isinstance(task, Flow):
             return BlockingHandle(self, self.ask(lambda service: service.submit(task, *args, **kwargs)))
         submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
         try:
-            for batch in submission.batches():  # here, because a generator may only work in this thread
+            for batch in submission.batches():  # Iterate here, because a generator may depend on the calling thread.
                 self.ask(lambda _, batch=batch: submission.add(batch))
         except BaseException as error:
             with suppress(FogError):
@@ -85,23 +113,61 @@ class BlockingService(Facade["Service"]):
 
     @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
     def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
-        """Publish many calls, such as `charge.call(order) for order in orders`; returns when the broker has all."""
-        ready = list(calls)  # here, because a generator may only work in this thread
+        """Submit several tasks, and block until the broker confirms all of them. See `Service.submit_many`.
+
+        Args:
+            calls: The tasks with their arguments, such as `charge.call(order) for order in orders`.
+
+        Returns:
+            One blocking handle for each call, in the same order.
+        """
+        ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
         return [BlockingHandle(self, handle) for handle in self.ask(lambda service: service.submit_many(ready))]
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
-        """Return the handle of a task that was submitted elsewhere or earlier."""
+        """Return a handle for an existing task, which any process may have submitted.
+
+        Args:
+            task_id: The task ID.
+
+        Returns:
+            A blocking handle for the task.
+        """
         return BlockingHandle(self, self._service.handle(task_id))
 
     def flow(self, flow_id: str) -> BlockingFlowHandle[Any]:
-        """Return the handle of a flow that was submitted elsewhere or earlier."""
+        """Return a handle for an existing flow, which any process may have submitted.
+
+        Args:
+            flow_id: The flow ID.
+
+        Returns:
+            A blocking handle for the flow.
+        """
         return BlockingFlowHandle(self, self._service.flow(flow_id))
 
     def publish(self, event_type: str, data: Any = None) -> Event[Any]:
-        """Publish an event to all that subscribe to its type; returns when the broker has it."""
+        """Publish an event, and block until the broker confirms it. See `Service.publish`.
+
+        Args:
+            event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+            data: The JSON-serializable payload. Defaults to `{}`.
+
+        Returns:
+            The published event.
+        """
         return self.ask(lambda service: service.publish(event_type, data))
 
     @step_decoder(lambda self, stored, call: call.args[0].decode_result(stored))
     def call(self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a function of a service, wherever it runs, and return its answer."""
+        """Call a remote function, and block until it replies. See `RemoteFunction.call` for the errors.
+
+        Args:
+            function: A function decorated with `Service.rpc`. It may belong to any service.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The function's return value.
+        """
         return self.ask(lambda _: function.call(*args, **kwargs))

@@ -111,7 +111,7 @@ class ServiceConnection:
             self._loop = previous
 
     async def acquire(self, link: AbstractAsyncContextManager[Link] | None = None) -> None:
-        """Add a user. The first one opens `link`, or by default the service's own."""
+        """Increment the reference count. The first caller opens `link`, which defaults to the service's link."""
         state = self._state
         if link is None and self.pinned_loop not in (None, asyncio.get_running_loop()):
             state.forwarded += 1
@@ -125,7 +125,7 @@ class ServiceConnection:
                 state.users += 1
 
     async def release(self) -> None:
-        """Remove a user. The last one drains the in-process workers and closes the link."""
+        """Decrement the reference count. The last caller drains the in-process workers and closes the link."""
         state = self._state
         if state.forwarded:
             state.forwarded -= 1
@@ -135,7 +135,7 @@ class ServiceConnection:
             return
         with anyio.CancelScope(shield=True):  # Everything on the stack has its own timeout.
             async with state.lock:
-                if state.users:  # Another user arrived while we waited for the lock.
+                if state.users:  # Another caller acquired the connection while we waited for the lock.
                     return
                 state.is_closing = True
                 try:
@@ -161,7 +161,7 @@ class ServiceConnection:
             host.stack.push_async_callback(self.release)
         if state.link is None:
             raise ConfigError(
-                f"service {self._name} is not connected; use it inside of `async with`, or its `blocking`"
+                f"service {self._name} is not connected; use it in an `async with` block, or use its `blocking` API"
             )
         if creates_work:
             state.link.check()

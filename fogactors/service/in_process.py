@@ -20,13 +20,13 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import delayed_s
 
 RECHECK_S: Final = 0.05
-"""The minimum interval between searches for `fogactors up`, which cost more than a submit."""
+"""The minimum interval between searches for `fogactors up`. A search is slower than submitting a task."""
 
 _log: Final = logging.getLogger("fogactors.service")
 
 
 class Fallback:
-    """A service that runs in memory only because it has no other broker."""
+    """A guard for a service that runs in memory only because no broker was configured or found."""
 
     def __init__(self, service: str, origin: Path) -> None:
         self._service = service
@@ -34,7 +34,7 @@ class Fallback:
         self._next_check = 0.0
 
     def check(self) -> None:
-        """Raise `ConfigError` if the service now uses `fogactors up`. Tasks that are running may still submit."""
+        """Raise `ConfigError` if the service now uses `fogactors up`, unless the caller is a running task."""
         if time.monotonic() < self._next_check or causation_id() is not None:
             return
         if find(self._service, self._origin):
@@ -49,7 +49,7 @@ async def report_unfinished(clients: Clients, service: str, subscriptions: Itera
     """Log the queued and delayed work of a service that has stopped.
 
     Args:
-        subscriptions: The group and pattern of each of its event handlers.
+        subscriptions: The group and pattern of each of the service's event handlers.
     """
     broker, routes = embedded_broker(clients.settings.bus.url), routes_of(clients.settings, service)
     task_queues = {name for queue in routes.queues for name in (queue, routes.retry_routing_key(queue))}
@@ -63,4 +63,4 @@ async def report_unfinished(clients: Clients, service: str, subscriptions: Itera
             counts[f"task {task.name}"] += 1
     if counts:
         work = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
-        _log.warning("service %s has unfinished work that is lost when this process exits: %s", service, work)
+        _log.warning("service %s has unfinished work that will be lost when this process exits: %s", service, work)

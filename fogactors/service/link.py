@@ -1,4 +1,4 @@
-"""The open connection of a service, and the choice of its broker."""
+"""Select a service's broker and open its clients."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ class Link:
     """The clients of a connected service.
 
     Attributes:
-        stack: Closes the clients that are opened on first use.
-        drain: Waits for the work that runs in this process. It is `None` if the link has no workers.
-        check: Raises an error if the link must not accept new work.
+        stack: The exit stack for the clients that are opened on first use.
+        drain: A function that waits for the work running in this process, or `None` if the link has no workers.
+        check: A function that raises an error if the link must not accept new work.
     """
 
     submitter: Submitter
@@ -110,7 +110,7 @@ async def discover(service: Service, settings: Settings) -> Settings:
 @asynccontextmanager
 async def open_link(service: Service) -> AsyncGenerator[Link]:
     """Connect a service. If it has no broker, also run one and the service's workers in this process."""
-    if is_worker_process():  # It lacks the `FOGACTORS_*` variables, because they may contain passwords.
+    if is_worker_process():  # Child processes do not inherit the `FOGACTORS_*` variables, which may contain passwords.
         raise ConfigError(
             f"a task in a worker process cannot submit tasks of service {service.name}; define it without process=True"
         )

@@ -18,38 +18,38 @@ from fogactors.tasks.tiers import Tiers
 
 
 def find_service(target: str) -> Service:
-    """Import a service: `shop.jobs:shop`.
+    """Import and return the service that a target such as `shop.jobs:shop` specifies.
 
     Raises:
-        ConfigError: there is no such module or name, it is no service, or it has nothing to do.
+        ConfigError: The target cannot be imported, is not a `Service`, or has no tasks or handlers.
     """
     module, _, name = target.partition(":")
     if not module or not name.isidentifier():
-        raise ConfigError(f"{target!r}: name a service as MODULE:NAME, such as shop.jobs:shop")
-    if "" not in sys.path:  # the installed command does not look in the current folder
+        raise ConfigError(f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop")
+    if "" not in sys.path:  # An installed script does not have the working directory on its import path.
         sys.path.insert(0, "")
     try:
         found = getattr(import_module(module), name, None)
-    except (Exception, SystemExit) as error:  # a script without `if __name__ == "__main__"` may exit
+    except (Exception, SystemExit) as error:  # A script without `if __name__ == "__main__"` may exit on import.
         frame = extract_tb(error.__traceback__)[-1]
         where = "" if frame.filename.startswith("<") else f" ({frame.filename}, line {frame.lineno})"
         raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{where}") from error
     if not isinstance(found, Service):
         names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service)]
-        hint = f"; there is {module}:{names[0]}" if names else ""
-        raise ConfigError(f"{target} is no Service{hint}")
+        hint = f"; did you mean {module}:{names[0]}?" if names else ""
+        raise ConfigError(f"{target} is not a Service{hint}")
     if not found.registry.names() and not found.has_messaging:
         raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
     return found
 
 
 def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = ()) -> Iterator[Finding]:
-    """Find tasks, event handlers, calls and schedules that can never run.
+    """Find tasks, event handlers, remote functions and schedules that can never run.
 
     Args:
-        settings: the settings. Their task modules must have been imported.
-        tiers: the tiers that the settings define.
-        services: services to check in addition to those in the task modules.
+        settings: The settings. The task modules that they list must already be imported.
+        tiers: The tiers that the settings define.
+        services: Services to check in addition to those in the task modules.
     """
     yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
     for service in dict.fromkeys([*services, *_services_in(settings.tasks.modules)]):

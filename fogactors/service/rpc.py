@@ -1,4 +1,4 @@
-"""A function of a service that other processes can call, made by `@service.rpc`."""
+"""`RemoteFunction`, which `@service.rpc` creates so that other processes can call a function."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ C = TypeVar("C")
 
 
 class Calls(Protocol):
-    """How a function reaches the workers that serve it: as `RPCClient.call`."""
+    """A callable that sends a request to a function's workers, with the signature of `RPCClient.call`."""
 
     def __call__(self, service: str, request: Raw, *, timeout: float, returns: Any) -> Awaitable[Any]: ...
 
 
 class RemoteFunction(Generic[P, R, C]):
-    """A function that workers of a service serve, and that any program may call.
+    """A function that runs on a service's workers and that any program can call. `Service.rpc` creates it.
 
-    `await estimate.call(125.5)` has a worker run it and returns its answer. `estimate(125.5)` calls the function here
-    and now, as in a unit test.
+    `await estimate.call(125.5)` runs the function on a worker and returns the result. `estimate(125.5)` calls it
+    directly in this process, which is useful in unit tests.
 
     Attributes:
-        name: what callers in other languages name: `<service>.<function>`.
-        fn: the function itself.
-        uses: the parameters that a worker fills with resources.
-        concurrency: how many calls one worker carries out at the same time.
+        name: The name that clients in other languages use, in the form `<service>.<function>`.
+        fn: The undecorated function.
+        uses: The parameters into which a worker injects resources.
+        concurrency: The number of calls that each worker handles concurrently.
     """
 
     def __init__(self, fn: Callable[P, C], service: str, name: str | None, calls: Calls, concurrency: int) -> None:
@@ -53,7 +53,7 @@ class RemoteFunction(Generic[P, R, C]):
         self._calls = calls
         self._timeout = CALL_S
         self._arguments = Arguments(function)
-        self._result = Decoder(function, lambda: function.typed("the answer", function.hint(function.returns)))
+        self._result = Decoder(function, lambda: function.typed("return value", function.hint(function.returns)))
         self.__name__: str = getattr(fn, "__name__", function.name)
         self.__doc__ = fn.__doc__
         self.__wrapped__ = fn
@@ -62,14 +62,21 @@ class RemoteFunction(Generic[P, R, C]):
         return f"<call {self.name}>"
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
-        """Call the function here and now."""
+        """Call the function directly in this process."""
         return self.fn(*args, **kwargs)
 
     def options(self, *, timeout: float) -> Self:
-        """Return a copy with another timeout: `await estimate.options(timeout=2).call(125.5)`.
+        """Return a copy of this function that has a different timeout.
+
+        For example::
+
+            cost = await estimate.options(timeout=2).call(125.5)
 
         Args:
-            timeout: seconds for the whole call; 30 by default.
+            timeout: The timeout for the entire call, in seconds. The default for a remote function is 30.
+
+        Returns:
+            The copy. The original is unchanged.
         """
         derived = copy.copy(self)
         derived._timeout = timeout
@@ -77,22 +84,32 @@ class RemoteFunction(Generic[P, R, C]):
 
     @step_decoder(lambda self, stored, _: self.decode_result(stored))
     async def call(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Have a worker run the function, and return its answer.
+        """Run the function on a worker, and return its result.
 
         During a rolling deploy, a worker with a different signature rejects the call without running it. The call is
         then retried for up to half of the timeout.
 
+        Args:
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The function's return value, decoded according to its return annotation.
+
         Raises:
-            WireError: the arguments do not fit, or the answer is of another type.
-            RemoteError: the function raised, or no worker accepted the arguments (type `BadRequest`).
-            NoSuchService: no worker serves it.
-            CallTimeout, CallLost: there was no answer; the function may have run.
-            BusUnavailable, QueueFull, MessageTooLarge: the call was not sent.
+            WireError: The arguments do not match the signature, or the reply does not match the return annotation.
+            RemoteError: The function raised an exception, or no worker accepted the arguments (type `BadRequest`).
+            NoSuchService: No worker is serving the function.
+            CallTimeout: No reply arrived before the timeout. The function may have run.
+            CallLost: The connection was lost during the call. The function may have run.
+            BusUnavailable: The broker is unavailable, so the request was not sent.
+            QueueFull: The request queue is full.
+            MessageTooLarge: The request exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
         try:
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
-            raise WireError(f"call of {self.name}: {error}") from error
+            raise WireError(f"call to {self.name}: {error}") from error
         returns, started, waited_s = self._result.ready(), anyio.current_time(), 0.0
         while True:
             try:
@@ -107,10 +124,10 @@ class RemoteFunction(Generic[P, R, C]):
                     raise
 
     def decode_result(self, raw: bytes) -> R:
-        """Decode JSON by the function's return annotation. Raises `ValueError` if it does not match."""
+        """Decode JSON according to the function's return annotation. Raises `ValueError` if it does not match."""
         return self._result.decode(raw)
 
     def ready(self) -> None:
-        """Look up the types that the annotations name. Raises `ConfigError`."""
+        """Resolve the function's type annotations. Raises `ConfigError` if they are invalid."""
         self._arguments.ready()
         self._result.ready()

@@ -1,4 +1,4 @@
-"""`shop.schedules`: the schedules of one service, from its code, from `actors.toml`, and added at run time."""
+"""`Service.schedules`, which manages schedules defined in code, in `actors.toml` or at run time."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from fogactors.tasks.schedules.manage import ScheduleStatus
 
 ARGS_LIMIT: Final = 16_384
-"""Bytes of the arguments of a run. They are written to the store again with each change of their schedule."""
+"""The maximum size of a run's arguments, in bytes. Every change to a schedule writes them to the store again."""
 
 _NAME: Final = re.compile(r"[\w.:@-]{1,100}", re.ASCII)
 
 
 class Schedules:
-    """The schedules of one service.
+    """The schedules of one service, available as `Service.schedules`.
 
-    The `async` methods raise `ScheduleError` for a name that does not exist, `StoreUnavailable`, and `ConfigError` if
-    the service is not connected.
+    All asynchronous methods raise `StoreUnavailable` if the store is unavailable, and `ConfigError` if the service is
+    not connected.
     """
 
     def __init__(self, service: Service, run: Callable[[Callable[[Link], Awaitable[Any]]], Awaitable[Any]]) -> None:
@@ -40,18 +40,21 @@ class Schedules:
         self._declared: dict[str, tuple[TaskDef[..., Any], Mapping[str, Any], Timing]] = {}
 
     async def add(self, name: str, call: TaskCall[Any], cron: str = "", **options: Unpack[TimingOptions]) -> None:
-        """Add a schedule, or change the one with this name. It stays in the store until it is removed.
+        """Add a schedule, or update the schedule with this name.
+
+        The schedule stays in the store until you remove it::
 
             await shop.schedules.add("digest-ada", digest.call("ada"), "0 8 * * MON", tz="Europe/London")
 
         Args:
-            name: at most 100 letters, digits and `_ . : @ -`.
-            call: the task of each run, with its options and arguments.
-            cron: as for `Service.every`.
-            options: as for `Service.every`.
+            name: The schedule name: up to 100 letters, digits and `_ . : @ -`.
+            call: The task to run, with its options and arguments, as returned by `task.call(...)`. The encoded
+                arguments must not exceed 16 KiB.
+            cron: A cron expression with five fields. Omit it to use an interval.
+            **options: The interval, time zone and other timing options. See `Service.every`.
 
         Raises:
-            ScheduleError: it is invalid, or the code or settings of a worker have this name.
+            ScheduleError: The schedule is invalid, or a worker's code or settings define a schedule with this name.
         """
         schedule_id = self._id(name)
         with _named(schedule_id):
@@ -59,23 +62,70 @@ class Schedules:
         await self._run(lambda link: link.schedules.add(schedule_id, definition))
 
     async def remove(self, name: str) -> bool:
-        """Remove a schedule that was added at run time, and return whether it existed. An unfinished run goes on."""
+        """Remove a schedule that was added at run time. A run that is in progress continues.
+
+        Args:
+            name: The schedule name.
+
+        Returns:
+            Whether the schedule existed.
+
+        Raises:
+            ScheduleError: The name is invalid, or the schedule is defined in a worker's code or settings.
+        """
         return await self._run(lambda link: link.schedules.remove(self._id(name)))
 
     async def list(self) -> list[ScheduleStatus]:
-        """Return the schedules of the service with their next and last runs, sorted by name."""
+        """List the service's schedules.
+
+        Returns:
+            The status of each schedule, including its next and last runs, sorted by name.
+        """
         return await self._run(lambda link: link.schedules.list(self._service.name))
 
     async def run(self, name: str) -> Handle[Any]:
-        """Ask for an extra run, as `ScheduleClient.run` does, and return its handle."""
+        """Request an extra run of a schedule, even if the schedule is paused.
+
+        A worker submits the run within a second. If the previous run has not finished, the extra run waits for it
+        unless the schedule allows overlapping runs. While it waits, further requests return the same task.
+
+        Args:
+            name: The schedule name.
+
+        Returns:
+            The handle of the run's task.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
         return self._service.handle(await self._run(lambda link: link.schedules.run(self._id(name))))
 
     async def pause(self, name: str) -> ScheduleStatus:
-        """Submit no more runs until `resume`. An unfinished run goes on."""
+        """Pause a schedule until `resume` is called. A run that is in progress continues.
+
+        Args:
+            name: The schedule name.
+
+        Returns:
+            The updated status of the schedule.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
         return await self._run(lambda link: link.schedules.pause(self._id(name)))
 
     async def resume(self, name: str) -> ScheduleStatus:
-        """End a pause. Its due times get no runs."""
+        """Resume a paused schedule. Runs that were due during the pause are skipped.
+
+        Args:
+            name: The schedule name.
+
+        Returns:
+            The updated status of the schedule.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
         return await self._run(lambda link: link.schedules.resume(self._id(name)))
 
     # -- for `Service.every` and for workers
@@ -83,18 +133,22 @@ class Schedules:
     def declare(
         self, name: str, task: TaskDef[..., Any], args: Mapping[str, Any], cron: str, options: TimingOptions
     ) -> None:
-        """Note a schedule of the code. Raises `ScheduleError`."""
+        """Register a schedule that is defined in code. Raises `ScheduleError` if it is invalid or a duplicate."""
         schedule_id = self._id(name)
         with _named(schedule_id):
             if known := self._declared.get(schedule_id):
                 is_reloaded = known[0].name == task.name and known[0].fn is not task.fn
                 if not is_reloaded:
-                    raise ScheduleError("it exists already; give this one a name with name='...'", code="duplicate")
+                    raise ScheduleError("the name is already in use; choose another with name='...'", code="duplicate")
             # The arguments are encoded later, because their types may be defined below the task.
             self._declared[schedule_id] = task, args, create_timing(cron, options)
 
     def declared(self, tables: Iterable[ScheduleSettings] = ()) -> dict[str, Definition]:
-        """Return the schedules of the code and of the settings, by id. The settings win. Raises `ScheduleError`."""
+        """Return the schedules defined in code and in the settings, keyed by ID. The settings take precedence.
+
+        Raises:
+            ScheduleError: A schedule is invalid.
+        """
         found: dict[str, Definition] = {}
         for schedule_id, (task, args, timing) in self._declared.items():
             with _named(schedule_id):
@@ -110,13 +164,13 @@ class Schedules:
     def _id(self, name: str) -> str:
         if not _NAME.fullmatch(name):
             raise ScheduleError(
-                f"{name!r:.120} cannot be a schedule: use at most 100 letters, digits and _ . : @ -",
+                f"invalid schedule name {name!r:.120}: use 1 to 100 letters, digits and _ . : @ -",
                 code="invalid_name",
             )
         return f"{self._service.name}/{name}"
 
     def _find(self, name: str) -> TaskDef[..., Any]:
-        """Return a task by its name, which may be given without its module."""
+        """Look up a task by name. The module prefix is optional."""
         names = self._service.registry.names()
         found = [name] if name in names else [each for each in names if each.endswith(f".{name}")]
         if len(found) != 1:
@@ -125,22 +179,22 @@ class Schedules:
 
     def _define(self, call: TaskCall[Any], timing: Timing) -> Definition:
         if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ScheduleError(f"expected a call of a task, such as report.call(), not {call!r:.80}")
+            raise ScheduleError(f"expected a task call, such as report.call(), not {call!r:.80}")
         task, settings = call.task, call.task.settings
         if task.service is not self._service:
-            raise ScheduleError(f"{task.name} is no task of service {self._service.name}; schedule it where it belongs")
+            raise ScheduleError(f"{task.name} is not a task of service {self._service.name}; use the task's service")
         if settings.delay_s or settings.not_before or settings.idempotency_key:
-            raise ScheduleError("a run has its own time and id; leave out delay_s, not_before and idempotency_key")
+            raise ScheduleError("a scheduled task cannot set delay_s, not_before or idempotency_key; remove the option")
         if len(call.args) > ARGS_LIMIT:
-            raise ScheduleError(f"its arguments have more than {ARGS_LIMIT} bytes; pass a reference to the data")
+            raise ScheduleError(f"arguments are {len(call.args)} bytes (limit {ARGS_LIMIT}); pass a reference instead")
         template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
-        # An option of the wrong type must fail here, and not in each worker that reads it from the store.
+        # The round trip makes an option of the wrong type fail here, rather than in each worker that reads it.
         return decode(encode(Definition(timing=timing, task=template, retry_s=settings.retry.max_s)), Definition)
 
 
 @contextmanager
 def _named(schedule_id: str) -> Generator[None]:
-    """Name the schedule in the errors of its definition."""
+    """Prefix the errors raised in the block with the schedule's ID."""
     try:
         yield
     except (ScheduleError, TaskError, WireError) as error:

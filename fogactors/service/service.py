@@ -1,4 +1,6 @@
-"""`Service`: the front door of an application. Its tasks, events and calls, for programs and for workers.
+"""`Service`, which defines an application's tasks, events and remote calls.
+
+Clients and workers import the same service object::
 
     from fogactors import Service
 
@@ -14,11 +16,11 @@
             handle = await charge.submit("order-7", 1250)
             print(await handle.result(timeout=10))
 
-`fogactors worker shop.jobs:shop` runs them. A service that has no broker configured and has never used
-`fogactors up` runs them in the submitting process, in memory.
+`fogactors worker shop.jobs:shop` runs the tasks. If a service has no broker configured and has never used
+`fogactors up`, it runs its tasks in memory, in the submitting process.
 
-`connection` decides when a service connects, `link` opens its clients, and `worker` runs its handlers. Every task
-module imports this module, so the slow imports are deferred until a service connects.
+The `connection` module decides when a service connects, `link` opens its clients, and `worker` runs its handlers. Every
+task module imports this module, so slow imports are deferred until a service connects.
 """
 
 from __future__ import annotations
@@ -111,32 +113,56 @@ class _RpcDecorator(Protocol):
 
 
 class Service:
-    """The tasks, events and calls of one application. One object at the top of a module, for all who use it.
+    """An application's tasks, schedules, event handlers and remote functions.
 
-    `async with shop` connects; so does `FastAPI(lifespan=shop.lifespan)`. In a worker it connects at its first use, so
-    that tasks can submit others. Programs without `await` use `shop.blocking`, tests `shop.testing()`.
+    Create one service at module level, and import it in both clients and workers::
 
-    Its tasks have queues of their own, which no other application's workers read. The first worker or submitter that
-    may makes them.
+        shop = Service("shop")
+
+
+        @shop.task(priority="high", retry=5)
+        async def charge(order: str, cents: int) -> str: ...
+
+
+        async def main() -> None:
+            async with shop:
+                handle = await charge.submit("order-7", 1250)
+                print(await handle.result(timeout=10))
+
+    Creating a service does not connect it. Connect with `async with shop`, or pass `shop.lifespan` to an ASGI
+    framework. In a worker, the service connects on first use, so tasks can submit other tasks. Use `shop.blocking` in
+    synchronous code and `shop.testing()` in tests.
+
+    Each service has dedicated task queues, which the workers of other services do not consume. The queues are declared
+    by the first worker or client that has permission to do so.
 
     Args:
-        name: lower-case letters, digits, `-` and `_`, at most 50. Submitters and workers must use the same.
-        url: of the broker, `amqp://user:password@host1,host2/%2Ffog`; by default what `actors.toml` and the variables
-            `FOGACTORS_BUS__URL` and `FOGACTORS_URL` say. Without them the service uses its `fogactors up`, or runs in
-            this process if it has never had one. `memory://` always selects this process.
-        store: of Redis, `redis://user:password@host/0`, likewise; `FOGACTORS_STORE__URL`.
+        name: The service name: up to 50 lowercase letters, digits, `-` and `_`, starting with a letter or digit.
+            Clients and workers must use the same name.
+        url: The broker URL, such as `amqp://user:password@host1,host2/%2Ffog`. Defaults to `FOGACTORS_BUS__URL`,
+            `[bus] url` in `actors.toml` or `FOGACTORS_URL`, in that order. If none of them is set, the service connects
+            to its `fogactors up` instance. If it has never used one, it runs in memory in this process, and its tasks
+            are not durable. Pass `memory://` to always run in this process.
+        store: The URL of the store that holds results, flows, schedules and limits, such as
+            `redis://user:password@host/0`. Defaults to `FOGACTORS_STORE__URL`, `[store] url` in `actors.toml` or
+            `FOGACTORS_URL`, in that order. It does not need to be set for `fogactors up` or in-process mode, which
+            include a store.
 
     Attributes:
-        task: makes a function a task of this service, as `fogactors.task` does: `@shop.task(tier="heavy")`.
+        name: The service name.
+        url: The `url` argument, or `None` if the broker URL comes from the settings.
+        store: The `store` argument, or `None` if the store URL comes from the settings.
+        task: The decorator that registers a function as a task of this service. Use it as `@shop.task`, or with the
+            same options as `fogactors.task`, such as `@shop.task(tier="heavy")`.
 
     Raises:
-        ConfigError: the name is invalid.
+        ConfigError: The name is invalid.
     """
 
     def __init__(self, name: str, *, url: str | None = None, store: str | None = None) -> None:
         if not _NAME.fullmatch(name):
             raise ConfigError(
-                f"{name!r:.80} cannot be a service: use lower-case letters, digits, - and _ (at most 50)",
+                f"invalid service name {name!r:.80}: use 1 to 50 lowercase letters, digits, - and _ (no - or _ first)",
                 code="invalid_name",
             )
         self.name = name
@@ -160,7 +186,10 @@ class Service:
     @overload
     def resource(self, function: Callable[[], Iterator[T]]) -> Resource[T]: ...
     def resource(self, function: Callable[[], Any]) -> Resource[Any]:
-        """Define a resource: a worker opens it once, before it takes work, and closes it when it has drained.
+        """Register a resource, such as a database pool, that tasks and handlers share.
+
+        A worker opens the resource once, before it accepts work, and closes it after it has drained. A function
+        receives the resource through a parameter whose default is `use(resource)`::
 
             @shop.resource
             async def db() -> AsyncIterator[Pool]:
@@ -171,8 +200,15 @@ class Service:
             @shop.task
             async def charge(order: str, pool: Pool = use(db)) -> None: ...
 
+        Args:
+            function: A synchronous or asynchronous generator function without parameters. It opens the resource, yields
+                it once and then closes it.
+
+        Returns:
+            The resource to pass to `use`.
+
         Raises:
-            ConfigError: the function is no generator, or takes arguments.
+            ConfigError: The function is not a generator function, or it has parameters.
         """
         resource = Resource[Any](function)
         self.resources.append(resource)
@@ -186,29 +222,46 @@ class Service:
         args: Mapping[str, Any] | None = None,
         **options: Unpack[TimingOptions],
     ) -> _EveryDecorator:
-        """Run a task on a schedule: `@shop.every("30 2 * * *", tz="Europe/Berlin")` or `@shop.every(minutes=5)`.
+        """Return a decorator that runs a task on a cron schedule or at an interval.
 
-        Each due time makes one task, however many workers there are. A plain function becomes a task; for retries and
-        other options put `@shop.task(...)` below this decorator.
+        Each due time creates one task, regardless of the number of workers. If the decorated function is not yet a
+        task, it is registered as one. To set retries or other task options, put `@shop.task(...)` below this
+        decorator::
+
+            @shop.every("30 2 * * *", tz="Europe/Berlin")
+            @shop.task(retry=2)
+            async def backup() -> None: ...
+
+
+            @shop.every(minutes=5)
+            async def refresh() -> None: ...
 
         Args:
-            cron: five fields, as in crontab(5).
-            name: by default the function's. At most 100 letters, digits and `_ . : @ -`.
-            args: the arguments of each run, by name.
-            seconds, minutes, hours, days: an interval, instead of a cron line.
-            tz: the time zone of the cron line; by default UTC.
-            overlap: for a due time while the last run is unfinished: `skip` it (the default), `queue` one run,
-                `allow` both, or `replace` the old run.
-            missed: for due times that no worker saw within a minute: run the latest `once` (the default), run `all`,
-                or `skip` them.
-            missed_within_s: how late the run of `once` may be, in seconds; by default a day.
-            missed_max: how many runs `all` makes up for; by default the latest 100.
+            cron: A cron expression with five fields, as in crontab(5). Omit it to use an interval.
+            name: The schedule name: up to 100 letters, digits and `_ . : @ -`. Defaults to the function's name.
+            args: The keyword arguments to pass to each run.
+            **options: The timing options, which are listed below.
+
+        Keyword Args:
+            seconds, minutes, hours, days: The interval between runs, as an alternative to `cron`.
+            tz: The time zone of the cron expression. Defaults to UTC.
+            overlap: What to do when a run is due before the previous run has finished: `skip` the new run (the
+                default), `queue` one run, `allow` both runs, or `replace` the previous run.
+            missed: What to do about due times that no worker handled within a minute: run only the latest (`once`, the
+                default), run each of them (`all`), or run none (`skip`).
+            missed_within_s: With `missed="once"`, the maximum number of seconds that the run may be late. Defaults to
+                one day.
+            missed_max: With `missed="all"`, the maximum number of missed runs to submit. The most recent ones are
+                chosen. Defaults to 100.
+
+        Returns:
+            A decorator that registers the schedule and returns the task.
 
         Raises:
-            ScheduleError: an option is invalid, the cron line never fires, or another schedule has the name.
+            ScheduleError: An option is invalid, the cron expression never matches, or the name is already in use.
         """
         if callable(cron):
-            raise ScheduleError('every needs a time, as in every("30 2 * * *") or every(minutes=5)')
+            raise ScheduleError('@every requires a schedule, such as @every("30 2 * * *") or @every(minutes=5)')
 
         def define(fn: Any) -> Any:
             task = cast("TaskDef[..., Any]", fn if isinstance(fn, TaskDef) else self.task(fn))
@@ -219,7 +272,15 @@ class Service:
 
     @cached_property
     def schedules(self) -> Schedules:
-        """Return its schedules, to add, list, run, pause and remove them at run time."""
+        """The service's schedules, which you can add, list, run, pause, resume and remove at run time.
+
+        The service must be connected before you call these methods::
+
+            await shop.schedules.add("digest-ada", digest.call("ada"), "0 8 * * MON")
+            await shop.schedules.pause("digest-ada")
+
+        To define a schedule in code, use `every`.
+        """
         from fogactors.service.schedules import Schedules
 
         return Schedules(self, self._send)
@@ -233,19 +294,30 @@ class Service:
         concurrency: int = 1,
         time_limit: float = 60.0,
     ) -> Callable[[F], F]:
-        """Make a function the handler of events: `@shop.on("order.*.paid")`.
+        """Return a decorator that registers a function as an event handler.
 
-        Workers of the service share the events, and each event reaches one of them; what happens while none runs waits.
+        The service's workers share the matching events, so each event is delivered to one of them. Events that are
+        published while no worker is running stay queued. The handler receives an `Event` and may be called more than
+        once for the same event. A synchronous handler runs in a thread::
+
+            @shop.on("order.*.paid")
+            async def send_receipt(event: Event[Payment]) -> None: ...
 
         Args:
-            pattern: an event type, in which `*` stands for one word and `#` for any number.
-            group: whose events these are; by default the service's. Two handlers of one pattern need two groups.
-            retry: a policy, or how many runs may follow the first; the waits are 1, 4, 16 ... seconds.
-            concurrency: events that one worker handles at the same time; with 1 they come in order, except for retries.
-            time_limit: seconds of one run.
+            pattern: The event types to handle. `*` matches one word, and `#` matches any number of words.
+            group: The consumer group, which defaults to the service name. Each group receives a copy of every matching
+                event. Two handlers for the same pattern must use different groups.
+            retry: A retry policy, or the maximum number of retries. With a number, the delays are 1, 4 and 16 seconds,
+                and so on. Defaults to 3 retries.
+            concurrency: The number of events that each worker handles concurrently. With the default of 1, a worker
+                handles events in order, except for retries.
+            time_limit: The time limit for each attempt, in seconds. Defaults to 60.
+
+        Returns:
+            A decorator that registers the handler and returns it unchanged.
 
         Raises:
-            ConfigError: the pattern is none, or the group has a handler of it.
+            ConfigError: The pattern or group is invalid, or the group already has a handler for the pattern.
         """
         from fogactors.messaging.event import check_group, check_pattern
         from fogactors.messaging.events import EVENT_RETRY
@@ -255,7 +327,7 @@ class Service:
         check_group(group := group or self.name)
         if any((each.pattern, each.group) == (pattern, group) for each in self.event_handlers):
             raise ConfigError(
-                f"{group} has a handler of {pattern} already; give this one a group: group='...'", code="duplicate"
+                f"group {group} already has a handler for {pattern}; choose another with group='...'", code="duplicate"
             )
         policy = retry if isinstance(retry, RetryPolicy) else replace(EVENT_RETRY, attempts=1 + retry)
         options = {"retry": policy, "concurrency": concurrency, "timeout": time_limit}
@@ -276,14 +348,27 @@ class Service:
     @overload
     def rpc(self, /, *, name: str | None = None, concurrency: int = 100) -> _RpcDecorator: ...
     def rpc(self, fn: Callable[..., Any] | None = None, /, *, name: str | None = None, concurrency: int = 100) -> Any:
-        """Make a function callable from other processes: `cost = await estimate.call(125.5)`.
+        """Register a function that other processes can call remotely.
+
+        Use this decorator with or without options. The service's workers run the function::
+
+            @shop.rpc
+            async def estimate(grams: float) -> float: ...
+
+
+            cost = await estimate.call(125.5)
 
         Args:
-            name: by default the function's. Callers in other languages name `<service>.<name>`.
-            concurrency: calls that one worker carries out at the same time.
+            fn: The function. A synchronous function runs in a thread.
+            name: The name to register. Defaults to the function's name. Clients in other languages call the function as
+                `<service>.<name>`.
+            concurrency: The number of calls that each worker handles concurrently. Defaults to 100.
+
+        Returns:
+            A `RemoteFunction`, or a decorator that returns one if `fn` is omitted.
 
         Raises:
-            ConfigError: the function cannot be called by name, or another one has its name.
+            ConfigError: The function's arguments cannot be passed by keyword, or the name is already in use.
         """
         from fogactors.service.rpc import RemoteFunction
 
@@ -291,7 +376,7 @@ class Service:
             function = RemoteFunction[..., Any, Any](fn, self.name, name, self._call, concurrency)
             if function.name in self.functions:
                 raise ConfigError(
-                    f"there is a call {function.name} already; give this one a name with name='...'", code="duplicate"
+                    f"remote function {function.name} already exists; rename this one with name='...'", code="duplicate"
                 )
             self.functions[function.name] = function
             return function
@@ -300,19 +385,22 @@ class Service:
 
     @property
     def has_messaging(self) -> bool:
-        """Return whether it handles events or calls."""
+        """Whether the service has any event handlers or remote functions."""
         return bool(self.event_handlers or self.functions)
 
     # -- the connection
 
     async def __aenter__(self) -> Self:
-        """Connect.
+        """Connect the service. Nested and concurrent blocks share one connection.
+
+        Returns:
+            This service.
 
         Raises:
-            BusUnavailable: there is no broker within `[bus] boot_wait_s`.
-            AccessRefused: the broker does not know the user or the password.
-            TopologyMismatch: the queues are missing, and this user may not make them.
-            ConfigError: the settings are wrong.
+            BusUnavailable: No broker was reachable within `[bus] boot_wait_s`.
+            AccessRefused: The broker rejected the username or password.
+            TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
+            ConfigError: The settings are invalid.
         """
         await self.connection.acquire()
         return self
@@ -323,29 +411,61 @@ class Service:
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
-        """Be connected for as long as an ASGI application runs: `FastAPI(lifespan=shop.lifespan)`."""
+        """Keep the service connected while an ASGI application runs.
+
+        Pass this method as the application's lifespan handler::
+
+            app = FastAPI(lifespan=shop.lifespan)
+
+        On startup, it raises the same errors as `async with shop`.
+
+        Args:
+            app: The application, which the framework passes in. It is ignored.
+        """
         async with self:
             yield
 
     @cached_property
     def blocking(self) -> BlockingService:
-        """Return the same for programs without `await`: Flask, scripts, notebooks."""
+        """The synchronous interface to this service, for Flask, scripts and other code that cannot use `await`.
+
+        It provides `submit`, `submit_many`, `handle`, `flow`, `publish` and `call`. It connects on first use and is
+        thread-safe::
+
+            handle = shop.blocking.submit(charge, "order-7", 1250)
+            print(handle.result(timeout=10))
+
+        Its methods raise `ConfigError` if they would block a running event loop.
+        """
         from fogactors.service.blocking import BlockingService
 
         return BlockingService(self)
 
     @asynccontextmanager
     async def testing(self, **options: Any) -> AsyncGenerator[Fog]:
-        """Run the service inside a test: its tasks, events and calls, on a broker in memory, with skipped delays.
+        """Run the service's tasks, event handlers and remote functions on an in-memory broker, for a test.
 
-        `async with shop.testing() as fog` also connects the service, whatever its settings say. Options are those of
-        `fogactors.testing.fog`, which says what `fog` can do.
+        The service is connected to the test system for the duration of the block, regardless of its settings. By
+        default, delays such as the wait before a retry are skipped::
+
+            async with shop.testing() as fog:
+                handle = await charge.submit("order-7", 1250)
+                assert await handle.result(timeout=1) == "paid"
+
+        Args:
+            **options: Keyword arguments for `fogactors.testing.fog`.
+
+        Yields:
+            The `Fog` object that controls the test system.
+
+        Raises:
+            ConfigError: The service is already connected.
         """
         from fogactors.service.link import open_test_link
         from fogactors.testing.kit import TIERS, fog
 
         if self.connection.is_open:
-            raise ConfigError(f"service {self.name} is connected already; test it outside of that `async with`")
+            raise ConfigError(f"service {self.name} is already connected; use testing() outside its `async with` block")
         schedules = self.schedules.declared()
         options = {"registry": self.registry, "serve": tuple(tier.name for tier in TIERS), **options}
         async with opened(self.resources), fog(service=self.name, schedules=schedules, **options) as system:
@@ -359,7 +479,7 @@ class Service:
         """Return the settings that the service connects with.
 
         Raises:
-            BusUnavailable: Its `fogactors up` did not start within `[bus] boot_wait_s`.
+            BusUnavailable: The service's `fogactors up` instance did not start within `[bus] boot_wait_s`.
             ConfigError: The settings are invalid.
         """
         from fogactors.service.link import settings_of
@@ -382,74 +502,157 @@ class Service:
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
     @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
     async def submit(self, task: TaskDef[P, R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Publish a call of a task; returns when the broker has it. `charge.submit(...)` does the same.
+        """Submit a task or a flow, and wait for the broker to confirm it.
 
-        For a flow see `Flow.submit`.
+        `shop.submit(charge, ...)` is equivalent to `charge.submit(...)`. For flows, see `Flow.submit`.
+
+        Args:
+            task: The task or flow to submit.
+            *args: Positional arguments for the task. A flow does not accept arguments.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            A `Handle` for a task, or a `FlowHandle` for a flow.
 
         Raises:
-            TaskArgumentError: the arguments do not fit.
-            BusUnavailable: there is no broker; it may have arrived all the same. With an `idempotency_key` it can be
-                submitted again without harm.
-            QueueFull, MessageTooLarge: the broker does not take it.
-            ConfigError: the service is not connected.
+            TaskArgumentError: The arguments do not match the task's signature.
+            TaskDefinitionError: The task belongs to another service, or arguments were passed with a flow.
+            BusUnavailable: The broker is unavailable. It may still have received the task. If the task has an
+                `idempotency_key`, it is safe to submit it again.
+            QueueFull: The task's queue is full.
+            MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
+            ConfigError: The service is not connected.
         """
         if not isinstance(task, TaskDef) and _is_flow(task):
             submission = await self.submission(task, *args, **kwargs)
             await self.connection.run(lambda _: submission.run())
             return submission.handle(self)
-        definition = cast("TaskDef[..., R]", task)  # the submitter refuses anything else
+        definition = cast("TaskDef[..., R]", task)  # The submitter rejects anything else.
         self._check(definition)
         handle = await self._send(lambda link: link.submitter.submit(definition, *args, **kwargs))
         return handle.of(self)
 
     @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
-        """Publish many calls: `await shop.submit_many(charge.call(order) for order in orders)`.
+        """Submit several tasks, and wait for the broker to confirm all of them.
 
-        Returns their handles in the same order, when the broker has all of them.
+        For example::
+
+            handles = await shop.submit_many(charge.call(order) for order in orders)
+
+        Args:
+            calls: The tasks with their arguments, as returned by `task.call(...)`.
+
+        Returns:
+            One handle for each call, in the same order.
 
         Raises:
-            PartiallySubmitted: not all were submitted; its `handles` are those that were.
-            ConfigError: the service is not connected.
+            PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.
+            ConfigError: The service is not connected.
         """
         checked = (call for call in calls if self._check(call.task))
         return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
 
     def _check(self, task: TaskDef[..., Any]) -> bool:
-        """Refuse a task of another service, whose workers would never see it."""
+        """Reject a task that belongs to another service, because that service's workers would never receive it."""
         owner = getattr(task, "service", None)
         if isinstance(owner, Service) and owner is not self:
-            raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; submit it there")
+            raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; use that service to submit")
         return True
 
     def handle(self, task_id: str) -> Handle[Any]:
-        """Return the handle of a task that was submitted elsewhere or earlier."""
+        """Return a handle for an existing task, which any process may have submitted.
+
+        Args:
+            task_id: The task ID. This method does not check that the task exists.
+
+        Returns:
+            A handle for retrieving the task's result, checking its status or cancelling it.
+        """
         return Handle(task_id, None, self)
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
-        """Wait for the end of a task; see `Handle.outcome`."""
+        """Wait for a task to finish, and return its outcome. See `Handle.outcome`.
+
+        Args:
+            task_id: The task ID.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The task's final state, with its value or error. A failed task does not raise an exception.
+
+        Raises:
+            ResultTimeout: The task did not finish in time, or the store was unavailable.
+            SubmitterClosed: The connection was closed during the wait.
+            ConfigError: The service is not connected.
+        """
         return await self.connection.run(lambda link: link.submitter.wait(task_id, timeout))
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        """End a task as `cancelled`, wherever it is; see `Handle.cancel`."""
+        """Cancel a queued or running task. See `Handle.cancel`.
+
+        Args:
+            task_id: The task ID.
+            name: The task name to record in the result. Empty by default.
+
+        Returns:
+            The task's state after the request, and whether a worker was holding the task.
+
+        Raises:
+            StoreUnavailable: The cancellation could not be recorded.
+            BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
+            ConfigError: The service is not connected.
+        """
         return await self.connection.run(lambda link: link.submitter.cancel(task_id, name=name))
 
     async def where(self, task_id: str) -> TaskStatus:
-        """Return where a task is; see `Handle.status`."""
+        """Return the status of a task. See `Handle.status`.
+
+        Args:
+            task_id: The task ID.
+
+        Returns:
+            The task's state, worker and progress.
+
+        Raises:
+            StoreUnavailable: No worker is holding the task, and the store is unavailable.
+            BusUnavailable: The task has no result, and the workers could not be queried.
+            ConfigError: The service is not connected.
+        """
         return await self.connection.run(lambda link: link.submitter.where(task_id))
 
     # -- flows
 
     def flow(self, flow_id: str) -> FlowHandle[Any]:
-        """Return the handle of a flow that was submitted elsewhere or earlier."""
+        """Return a handle for an existing flow, which any process may have submitted.
+
+        Args:
+            flow_id: The flow ID. This method does not check that the flow exists.
+
+        Returns:
+            A handle for retrieving the flow's result, inspecting its steps or cancelling it.
+        """
         from fogactors.tasks.flows.handle import FlowHandle
 
         return FlowHandle(flow_id, self)
 
     async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> Submission[R]:
-        """Return the submission of a flow, for `submit` and `blocking.submit`. Raises `TaskDefinitionError`."""
+        """Prepare the submission of a flow without starting it. `submit` and `blocking.submit` use this method.
+
+        Args:
+            flow: The flow to submit.
+            *args: Must be empty, because a flow does not accept arguments.
+            **kwargs: Must also be empty.
+
+        Returns:
+            The prepared submission.
+
+        Raises:
+            TaskDefinitionError: Arguments were passed, or the flow's first task belongs to another service.
+            ConfigError: The service is not connected.
+        """
         if args or kwargs:
-            raise TaskDefinitionError(f"{flow.name} takes no arguments; give them to its first step with .call(...)")
+            raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
         self._check(flow.first)
 
         async def build(link: Link) -> Submission[R]:
@@ -458,23 +661,41 @@ class Service:
         return await self._send(build)
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
-        """Ask the store about a flow, for its `FlowHandle`."""
+        """Run a query against the flow store. `FlowHandle` uses this method.
+
+        Args:
+            question: An asynchronous function that receives the flow store.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            StoreUnavailable: The store is unavailable.
+            ConfigError: The service is not connected.
+        """
         return await self.connection.run(lambda link: question(link.submitter.flows))
 
     # -- events and calls
 
     @step_decoder(lambda self, stored, _: _decode_event(stored))
     async def publish(self, event_type: str, data: Any = None) -> Event[Any]:
-        """Publish an event to all that subscribe to its type, in whatever service; returns when the broker has it.
+        """Publish an event, and wait for the broker to confirm it.
+
+        The event is delivered to every subscription whose pattern matches, including those of other services.
 
         Args:
-            event_type: `service.entity.action`.
-            data: whatever has a JSON form; `{}` without.
+            event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+            data: The JSON-serializable payload. Defaults to `{}`.
+
+        Returns:
+            The published event.
 
         Raises:
-            ConfigError: this is no event type, or the service is not connected.
-            WireError: the data has no JSON form.
-            BusUnavailable, QueueFull, MessageTooLarge: the broker does not take it.
+            ConfigError: The event type is invalid, or the service is not connected.
+            WireError: The data is not JSON serializable.
+            BusUnavailable: The broker is unavailable. It may still have received the event.
+            QueueFull: The broker rejected the event because a queue is full.
+            MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
         return await self._send(lambda link: link.publish(self.name, event_type, data))
 

@@ -24,11 +24,11 @@ def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[S
 
 @asynccontextmanager
 async def serve(service: Service, program: Program, store: str | None) -> AsyncGenerator[None]:
-    """Run a service's tasks, schedules, event handlers and calls, and drain them on exit.
+    """Run a service's tasks, schedules, event handlers and remote functions, and drain them on exit.
 
     Args:
         service: The service. Its resources must be open.
-        program: The program that supervises its executors.
+        program: The program that supervises the service's executors.
         store: See `serve_messages`.
     """
     settings = program.settings
@@ -39,23 +39,23 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
         if service.registry.names():
             await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
         yield
-        await program.drain()  # Tasks drain first, because they may need the event handlers and calls.
+        await program.drain()  # Tasks drain first, because they may need the event handlers and remote functions.
 
 
 @asynccontextmanager
 async def serve_messages(
     service: Service, session: Session, store: str | None, unknown_for_s: float
 ) -> AsyncGenerator[None]:
-    """Handle a service's events and calls, and wait for running handlers on exit.
+    """Handle a service's events and remote calls, and wait for running handlers on exit.
 
     Args:
         service: The service. Its resources must be open.
         session: The broker connection.
         store: The URL of the store in which workers record handled events, or `None` if this is the only worker.
-        unknown_for_s: Seconds that an event whose data does not match its handler waits for another worker.
+        unknown_for_s: Seconds that an event waits for another worker if its data does not match this worker's handler.
     """
     async with AsyncExitStack() as stack:
-        if service.event_handlers:  # Otherwise the broker user may lack permission for events.
+        if service.event_handlers:  # A service without handlers may lack the broker permissions for events.
             bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s)
             await stack.enter_async_context(bus)
             for each in service.event_handlers:

@@ -1,7 +1,7 @@
 """The store: the state that processes share, in Redis or in an embedded keyspace.
 
-Each feature is one module with its keys, types, Lua scripts and methods. To add an operation, add a `LuaScript` and a
-method to that module. It then works on every `Transport`.
+Each feature has one module that contains its keys, types, Lua scripts and methods. To add an operation, add a
+`LuaScript` and a method to that module. The operation then works on every `Transport`.
 """
 
 from fogactors.store.attempts import UNCOUNTED, AttemptStart

@@ -1,9 +1,9 @@
-"""The started attempts of tasks, which are used to detect duplicate deliveries and crashes.
+"""Records of started task attempts, which are used to detect duplicate deliveries and crashes.
 
 | Key | Type | Content |
 |---|---|---|
 | `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started |
-| `fog:attempt:starts:<generation>:<task id>` | set | Its unfinished starts |
+| `fog:attempt:starts:<generation>:<task id>` | set | The unfinished starts of that attempt |
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ class AttemptStart:
     run, or each would use up all remaining attempts.
 
     Args:
-        task_id: the task.
-        generation: the task's generation.
-        attempt: the number of the attempt.
-        mark: differs between two publishes of the same retry.
-        hops: the republish count of this copy.
-        start: identifies this delivery of the copy; `<worker>:<random>`.
+        task_id: The ID of the task.
+        generation: The task's generation.
+        attempt: The attempt number.
+        mark: A value that distinguishes two publishes of the same retry.
+        hops: The number of times that this copy has been republished.
+        start: The ID of this delivery of the copy, in the form `<worker>:<random>`.
     """
 
     task_id: str
@@ -87,7 +87,7 @@ class AttemptOperations(Operations):
         return int(await self.transport.run("start an attempt", _START, keys, args))
 
     async def release_start(self, start: AttemptStart) -> None:
-        """Remove a start that did not crash its process."""
+        """Unregister a start, so that it is not counted as a crash."""
         await self.transport.command("release the start of an attempt", "SREM", _starts_key(start), start.start)
 
 

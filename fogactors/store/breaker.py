@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 async def within(timeout_s: float, call: Awaitable[T]) -> T:
     """Await a store call. Raises `StoreUnavailable` after `timeout_s` seconds."""
-    with anyio.move_on_after(timeout_s):  # `fail_after` costs twice as much.
+    with anyio.move_on_after(timeout_s):  # `fail_after` is twice as slow.
         return await call
     raise StoreUnavailable(f"the store did not reply within {timeout_s:g} s")
 
@@ -25,7 +25,7 @@ class CircuitBreaker:
     """A guard that keeps an unresponsive store from delaying every caller by a full timeout.
 
     A failure opens the breaker. Calls then fail immediately, except for one trial call after `retry_s`. A reply closes
-    the breaker, even if it is an error that is not in `opens_on`.
+    the breaker, and so does an error that is not an instance of `opens_on`.
 
     Attributes:
         timeout_s: The timeout of each call.
@@ -47,9 +47,9 @@ class CircuitBreaker:
 
         Args:
             function: The store operation.
-            args: Its arguments.
-            can_close: Whether a reply proves recovery. Pass false for a read if writes matter, because a full store
-                still serves reads. Such a call is never a trial call.
+            args: The arguments to pass to `function`.
+            can_close: Whether a reply proves that the store has recovered. Pass `False` for a read if the breaker also
+                guards writes, because a full store still serves reads. Such a call is never used as a trial call.
 
         Raises:
             StoreError: The breaker is open, or the call failed or timed out.

@@ -29,7 +29,7 @@ class Store(
     """A client of Redis or of the embedded store. Create one with `fogactors.store.connect.create_store`.
 
     Every operation raises `StoreUnavailable` while the store cannot be reached, and `StoreRejected` for errors that a
-    retry cannot fix, such as a wrong password. Operations are safe to repeat unless their documentation says otherwise.
+    retry cannot fix, such as a wrong password. Operations are safe to retry unless documented otherwise.
 
     Attributes:
         clock: The store's clock, which is authoritative whenever two machines must agree on a time.

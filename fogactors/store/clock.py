@@ -1,7 +1,7 @@
-"""The time of day that all machines share: the store's.
+"""The store's clock, which all machines use as their shared time source.
 
-Clocks of edge nodes may be wrong by minutes or years. A deadline that one machine sets and another one checks must not
-depend on either clock.
+The clock of an edge node may be wrong by minutes or even years. A deadline that is set on one machine and checked on
+another must not depend on either machine's clock.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from typing import Final
 SKEW_WARNING_S: Final = 5.0
 """The clock skew in seconds at which a warning is shown. Skew is harmless, because deadlines use the store's clock."""
 SLOW_REPLY_S: Final = 1.0
-"""A measurement slower than this does not replace an earlier one, because its error can be half of its duration."""
+"""A round trip longer than this does not replace an earlier measurement, because the error can be half its duration."""
 
 _steady: Callable[[], float] = time.monotonic
-if sys.platform == "linux":  # where `monotonic` stops while the machine sleeps
+if sys.platform == "linux":  # On Linux, `monotonic` stops while the machine is suspended.
     _steady = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 
 class Clock:
-    """The store's time of day, computed from this machine's steady clock and a measured offset.
+    """The store's wall-clock time, computed from this machine's monotonic clock and a measured offset.
 
-    A change of the machine's clock has no effect. Before the first measurement, `now` is the machine's own time.
+    Changing the system clock has no effect. Until the first measurement, `now` returns this machine's system time.
 
     Args:
-        is_shared: whether the machine's own time is the store's, because the store is in this process.
+        is_shared: Whether the store runs in this process and therefore uses this machine's clock.
     """
 
     __slots__ = ("_is_shared", "_offset")
@@ -39,7 +39,7 @@ class Clock:
         self._offset: float | None = None
 
     def now(self) -> datetime:
-        """Return the time of day in UTC, at about the cost of `datetime.now(UTC)`."""
+        """Return the current time in UTC. This is about as fast as `datetime.now(UTC)`."""
         offset = self._offset
         if offset is None:
             return datetime.now(UTC)
@@ -47,25 +47,25 @@ class Clock:
 
     @property
     def is_shared(self) -> bool:
-        """Return whether `now` is the same on other machines."""
+        """Whether `now` agrees with the other machines."""
         return self._is_shared or self._offset is not None
 
     @property
     def skew_s(self) -> float:
-        """Seconds by which the machine's clock is ahead of the store's (negative: behind); 0 while unknown."""
+        """Seconds by which this machine's clock is ahead of the store's. Negative if behind, and 0 if unknown."""
         return 0.0 if self._offset is None else time.time() - _steady() - self._offset
 
     @staticmethod
     def steady() -> float:
-        """Return the steady clock's time in seconds, for `measured`."""
+        """Return the monotonic time in seconds, to pass to `measured`."""
         return _steady()
 
     def measured(self, store_s: float, asked: float) -> None:
-        """Adjust the offset. May be called from any thread.
+        """Update the offset from a measurement. This method is thread-safe.
 
         Args:
-            store_s: the store's reply, a Unix time in seconds.
-            asked: the time of `steady` before the request.
+            store_s: The time that the store returned, as a Unix time in seconds.
+            asked: The value of `steady` just before the request was sent.
         """
         now = _steady()
         if self._offset is None or now - asked <= SLOW_REPLY_S:
@@ -79,5 +79,5 @@ def clock_of(url: str) -> Clock:
 
 
 def skew_text(skew_s: float) -> str:
-    """Describe how wrong this machine's clock is."""
+    """Describe this machine's clock skew for use in a message."""
     return f"this machine's clock is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's"

@@ -1,4 +1,4 @@
-"""Clients of the store, and a substitute for task queues without one."""
+"""Functions that create store clients, and a stand-in for task queues that have no store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
 from fogactors.wire.url import MEMORY, with_quoted_login
 
 CLOSE_S: Final = 3.0
-NO_STORE: Final = "it has no store; give it one: store='redis://...', or the URL of `fogactors up`"
+NO_STORE: Final = "the task queue has no store; pass store='redis://...' or the URL of `fogactors up`"
 
 _keyspaces: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
 
@@ -56,23 +56,23 @@ def create_store(url: str | None, name: str) -> Store | None:
 
         return Store(RemoteTransport(url))
     if not url.startswith(("redis://", "rediss://")):
-        raise ConfigError(f"{name}: the URL of a store begins with redis://, rediss:// or memory://")
+        raise ConfigError(f"{name}: the store URL must start with redis://, rediss://, amqp:// or memory://")
     from fogactors.store.redis import RedisTransport  # Imported late because redis-py is slow to import.
 
     try:
         return Store(RedisTransport(with_quoted_login(url), name))
-    except ValueError:  # Its message could contain the password.
-        raise ConfigError(f"{name}: the URL of a store is redis://user:password@host:port/0") from None
+    except ValueError:  # The original message could contain the password.
+        raise ConfigError(f"{name}: invalid store URL; expected redis://user:password@host:port/0") from None
 
 
 async def close_store(store: Store) -> None:
-    """Close a client within 3 s."""
+    """Close a client, waiting at most 3 seconds."""
     with anyio.move_on_after(CLOSE_S, shield=True):
         await store.close()
 
 
 class Storeless(Store):
-    """The store of a task queue that has none: it records nothing, and rejects cancellations and idempotency keys."""
+    """A stand-in for a task queue without a store. It records nothing and rejects cancellation and idempotency keys."""
 
     def __init__(self, name: str) -> None:
         super().__init__(LocalTransport(Keyspace(), Clock()))
@@ -90,7 +90,7 @@ class Storeless(Store):
     async def cancel(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, keep_s: float = CANCEL_KEEP_S
     ) -> TaskResult:
-        raise ConfigError(f"{self._name}: a task cannot be cancelled, because {NO_STORE}")
+        raise ConfigError(f"{self._name}: cannot cancel a task because {NO_STORE}")
 
     async def claim(self, key: str, task_id: str, *, ttl_s: float) -> Claim:
-        raise ConfigError(f"{self._name}: an idempotency_key is of no use, because {NO_STORE}")
+        raise ConfigError(f"{self._name}: cannot use idempotency_key because {NO_STORE}")

@@ -1,19 +1,19 @@
-"""The index of the dead letters: the records of the stream `dlq.parked`, without their bodies.
+"""The dead-letter index, which holds the records of the `dlq.parked` stream without their message bodies.
 
-Reading the index costs the broker nothing. It is built from the stream alone: reading the stream from the index's
-position and applying the records brings it up to date, and a lost index is built again from the stream's beginning.
-Only `mark` writes a record before it is read from the stream.
+Reading the index puts no load on the broker. The index is derived entirely from the stream: it is updated by applying
+the records after its current position, and it is rebuilt from the start of the stream if it is lost. `mark` is the only
+method that writes a record before that record has been read from the stream.
 
-Each script takes all of `KEYS`, in this order:
+Every script takes all of `KEYS`, in this order:
 
-1. letters: a hash from id to the JSON of a `DeadLetterEntry`, as read from the stream;
-2. order: a sorted set of ids by stream offset. If the offset in an entry's JSON differs, this one counts;
-3. fates: a hash from id to the JSON of a `DeadLetterUpdate`. Separate, so that a change of state does not encode the
-   entry again. An update may exist without its entry: that of a purged entry keeps later copies out;
-4. ages: a sorted set of the ids of entries and updates by the time (µs) after which they may be swept;
-5. position: the stream offset up to which all records are applied.
+1. `letters`: A hash that maps each ID to the JSON of its `DeadLetterEntry`, as read from the stream.
+2. `order`: A sorted set of IDs, scored by stream offset. This offset overrides the one in the entry's JSON.
+3. `fates`: A hash that maps each ID to the JSON of its `DeadLetterUpdate`. Updates are stored separately so that a
+   state change does not re-encode the entry. A purged entry leaves its update behind to block later copies.
+4. `ages`: A sorted set of the IDs of entries and updates, scored by the timestamp (µs) that `sweep` compares.
+5. `position`: The stream offset up to which all records have been applied.
 
-Each script works on a bounded batch, so none blocks the store for long.
+Each script processes a bounded batch, so that it does not block the store for long.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from fogactors.store.transport import LuaScript, Operations, transient
 from fogactors.wire.codec import decode, encode
 
 BATCH = 1000
-"""Entries per request: 50,000 need few requests, and none blocks the store for long."""
+"""Entries per request. This reads 50,000 entries in few requests without blocking the store for long."""
 LARGEST_PAGE: Final = 2000
-"""Entries per reply, whatever the caller asks for. Lua cannot return more than some 8,000 values."""
+"""The upper limit on entries per reply, because Lua cannot return more than about 8,000 values."""
 SWEEP_BATCH: Final = 500
 
 _PREFIX: Final = transient("fog:dlq:")  # The index is rebuilt from the stream after a restart.
@@ -44,12 +44,12 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
     """The index entry of one dead letter.
 
     Args:
-        offset: the position of its `DeadLetter` in the stream.
-        error: one line.
-        size: bytes of its body.
-        since: when it entered its `state`; absent if its state has not changed.
-        by: the user who changed its state.
-        replayed_as: the generation under which it was replayed.
+        offset: The position of the `DeadLetter` in the stream.
+        error: A one-line summary of the error.
+        size: The size of the message body in bytes.
+        since: When the dead letter entered its current `state`, or `None` if the state has never changed.
+        by: The user who changed the state.
+        replayed_as: The task generation that the replay was published with.
     """
 
     id: str
@@ -75,7 +75,7 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
 
     @property
     def latest_generation(self) -> int:
-        """The last published generation of its task, as far as the index knows."""
+        """The latest published generation of the task, according to the index."""
         if self.state != "replayed":
             return self.generation
         return self.generation + 1 if self.replayed_as is None else self.replayed_as
@@ -206,33 +206,33 @@ end
 
 
 class DeadLetterIndex(Operations):
-    """The index of the dead letters."""
+    """The store operations for the dead-letter index."""
 
     async def _run(self, operation: str, script: LuaScript, *args: Any) -> Any:
         return await self.transport.run(operation, script, KEYS, args)
 
     async def position(self) -> int | None:
-        """Return the stream offset up to which all records are applied, or `None` for an empty index."""
-        return await self._run("read the position in the dead letters", _POSITION)
+        """Return the stream offset up to which all records have been applied, or `None` if the index is empty."""
+        return await self._run("read the dead-letter index position", _POSITION)
 
     async def apply(
         self, after: int | None, records: Sequence[DeadLetterEntry | DeadLetterUpdate], upto: int
     ) -> int | None:
-        """Apply records of the stream, in its order. May be repeated when the reply was lost.
+        """Apply records in stream order. The call is safe to retry if the reply was lost.
 
-        - Of two entries with one id, the newer generation wins, then the newer revision. An equal one only updates the
-          offset. A newer generation is `parked`; a newer revision keeps the state.
-        - An update applies only to the generation that it names.
-        - `purged` removes the entry. Later copies of it do not bring it back.
+        - If two entries have the same ID, the newer generation wins, and then the newer revision. If both are equal,
+          only the offset is updated. A newer generation resets the state to `parked`; a newer revision preserves it.
+        - An update applies only to the generation that it specifies.
+        - A `purged` update removes the entry, and later copies of the entry do not restore it.
 
         Args:
-            after: the position that the caller expects the index to have.
-            records: the records after that position.
-            upto: the offset of the last record that the caller read, whether or not the index needs it.
+            after: The position that the caller expects the index to have.
+            records: The records that follow that position.
+            upto: The offset of the last record that the caller read, whether or not it is included in `records`.
 
         Returns:
-            The new position. If it is not `upto`, nothing was applied, because the index was at another position: read
-            the stream again from there.
+            The position of the index. Any value other than `upto` means that the index was not at `after` and nothing
+            was applied. In that case, read the stream again from the returned position.
         """
         args = [arg for record in records for arg in _script_args(record)]
         return await self._run("index dead letters", _APPLY, "" if after is None else after, upto, *args)
@@ -247,9 +247,10 @@ class DeadLetterIndex(Operations):
         return _decode_entry(*await self._run("read a dead letter", _GET, id))
 
     async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[DeadLetterEntry]]:
-        """Yield all entries by offset, `batch` at a time. A concurrent update may or may not be included."""
-        # The cursor is an offset, which is read again: so entries purged since do not shift the others, and `seen`
-        # removes repeated ones. Several entries have one offset if the stream was deleted and recreated.
+        """Yield all entries in offset order, `batch` at a time. Concurrent updates may or may not be included."""
+        # The cursor is an offset rather than a rank, so concurrent purges cannot cause entries to be skipped. Each page
+        # rereads the last offset, because several entries share an offset if the stream was deleted and recreated.
+        # `seen` filters out the resulting duplicates.
         offset, skip, seen = b"-inf", 0, set[bytes]()
         page = min(batch, LARGEST_PAGE)
         while True:
@@ -270,11 +271,11 @@ class DeadLetterIndex(Operations):
                 skip += len(ids)
 
     async def sweep(self, before: datetime) -> int:
-        """Delete entries whose `last` is earlier, and the marks of purged ones. Return the number of entries.
+        """Delete old entries and purge markers, and return the number of entries deleted.
 
-        The stream deletes its old records by itself.
+        An entry is old if its `last` time is earlier than `before`. The stream expires its own records independently.
         """
-        # Two steps, so that a lost reply does not lose the count.
+        # Counting and deleting are separate requests, so that the count survives a lost reply.
         swept = 0
         while True:
             ids, entries = await self._run("sweep dead letters", _DUE, _us(before), SWEEP_BATCH)
@@ -311,5 +312,5 @@ def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes |
 
 
 def _us(at: datetime) -> int:
-    """Return microseconds: the resolution of a datetime, and exact in the floats of a sorted set."""
+    """Convert a time to microseconds, which preserves its full resolution and is exact as a sorted set score."""
     return round(at.timestamp() * 1_000_000)

@@ -21,7 +21,7 @@ _OPERATION: Final = "copy the store"
 
 
 def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[bytes], Awaitable[None]], list[bytes]]]:
-    """Return, by kind of data, an idempotent function that copies one item, and the items to call it with."""
+    """Map each kind of data to an idempotent function that copies one item, and the list of items to copy."""
     read, write = source.execute, partial(target.transport.command, _OPERATION)
 
     async def copy_key(key: bytes) -> None:
@@ -41,12 +41,12 @@ def copy_plan(source: Keyspace, target: Store) -> dict[str, tuple[Callable[[byte
             await write("ZADD", CANCELLED, "NX", expires, member)
 
     async def copy_result(key: bytes) -> None:
-        """Use `record`, which also replaces the result of an earlier generation and notifies waiting clients."""
+        """Copy a result with `record`, which replaces results of earlier generations and notifies waiting clients."""
         if body := read("GET", key):
             await target.record(decode(body, TaskResult), ttl_s=read("PTTL", key) / 1000)
 
     async def copy_schedule(key: bytes) -> None:
-        """Use `swap`, because a schedule and its two indexes must change together."""
+        """Copy a schedule with `swap`, because the schedule and its two indexes must change together."""
         if body := read("HGET", key, "body"):
             schedule = decode(body, Schedule)
             await target.schedules.swap(schedule.id, "", schedule)

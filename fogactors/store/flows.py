@@ -1,33 +1,35 @@
 """The state of flows.
 
-A flow is stored as numbered nodes: its steps count up from 1, its gathers down from -1. A node may fill a *slot*, which
-is the position of one member in the results of a gather. The flow's own end is the slot `END`. A slot is filled only
-once.
+A flow is stored as numbered nodes. Steps are numbered upward from 1, and gathers downward from -1. A node may fill a
+*slot*, which is the position of one member in the results of a gather. Filling the special slot `END` finishes the
+flow. Each slot is filled only once.
 
     chain(a, gather([b, c], into=d))      node    1: a   2: b   3: c   -1: gather   4: d
                                           after   START  1      1                   -1
                                           slot           -1:0   -1:1                END
 
-There is no method to finish a step. `Store.record`, `record_new` and `cancel` recognize a step by its id, and do this
-in the same atomic operation that stores its result, so it does not matter who records it:
+There is no method for finishing a step. Instead, `Store.record`, `record_new` and `cancel` recognize a step by its ID
+and advance the flow in the same atomic operation that stores the result, regardless of which process records it:
 
-- A step that succeeded fills its slot, and the steps after it become ready. Any other fills its `error_slot`.
-- A gather succeeds when the set of its open slots is empty. A counter would count a redelivered step twice.
-- A result under the flow's own id, such as a cancellation, fills `END`.
+- A successful step fills its slot, and the steps that depend on it become ready. Any other outcome fills the step's
+  `error_slot`.
+- A gather succeeds when its set of open slots is empty. A set is used because a counter would count a redelivered step
+  twice.
+- A result recorded under the ID of the flow itself, such as a cancellation, fills `END`.
 
-Ready steps are a transactional outbox: `take`, publish, `confirm`. The flow keeps its own copy of each result, and
-none of its keys expire before `close`, so it may last longer than results are kept.
+Ready steps form a transactional outbox: a client calls `take`, publishes the steps, and calls `confirm`. The flow keeps
+a copy of each result, and its keys do not expire until `close` is called, so a flow can outlive the result TTL.
 
-| key | type | content |
+| Key | Type | Content |
 |---|---|---|
 | `fog:flow:<id>` | hash | `head`, `steps`, `ended`, `lease`; `node:<n>`, `task:<n>`, `result:<n>`, `ok:<n>`; slots |
-| `fog:flow:<id>:open` | sorted set | the open slots, by their gather |
-| `fog:flow:<id>:pending` | sorted set | steps, by the node that they wait for |
-| `fog:flow:<id>:ready` | sorted set | steps, by their number |
-| `fog:flow:<id>:taken` | sorted set | steps, by the end of their lease; infinite once they are confirmed |
-| `fog:flow:due` | sorted set | the flows that are not closed, by the time at which `take` may have work |
+| `fog:flow:<id>:open` | sorted set | Open slots, scored by gather |
+| `fog:flow:<id>:pending` | sorted set | Pending steps, scored by the node that they are waiting for |
+| `fog:flow:<id>:ready` | sorted set | Ready steps, scored by step number |
+| `fog:flow:<id>:taken` | sorted set | Taken steps, scored by lease expiry time, or infinity once confirmed |
+| `fog:flow:due` | sorted set | Flows that are not closed, scored by the time at which `take` may have work |
 
-Times are milliseconds by the server's clock.
+Times are in milliseconds and use the store's clock.
 """
 
 from __future__ import annotations
@@ -44,14 +46,14 @@ from fogactors.store.transport import LuaScript, Operations
 from fogactors.wire.codec import decode, encode
 
 FLOW: Final = ".flow"
-"""The suffix of a flow's ID. The id of a step is `<flow id>.<number>`."""
+"""The suffix of a flow's ID. The ID of a step is `<flow id>.<number>`."""
 START: Final = 0
-"""The node of the flow itself. The steps after it are ready at once."""
+"""The node that represents the flow itself. Steps that follow it are ready immediately."""
 END: Final = "0:0"
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024
-"""A request or a reply ends after `PAGE` entries, or with the entry that reaches this size."""
+"""A request or reply is complete once it contains `PAGE` entries or reaches this many bytes."""
 
 StepState = TaskState | Literal["pending", "submitted"]
 
@@ -59,13 +61,13 @@ _ID: Final = re.compile(r"(.+\.flow)(?:\.([1-9][0-9]{0,8}))?")
 
 
 def node_of(task_id: str) -> tuple[str, int] | None:
-    """Return the flow and the node that an id names; `None` for the id of a plain task."""
+    """Return the flow ID and node number for a task ID, or `None` if the task is not part of a flow."""
     found = _ID.fullmatch(task_id) if FLOW in task_id else None
     return None if found is None else (found[1], int(found[2] or START))
 
 
 class FlowHead(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The data of a flow for its result and for the history, with the same meanings as in a `TaskMessage`."""
+    """The metadata of a flow, used for its result and in the history. The fields match those of `TaskMessage`."""
 
     id: str
     name: str
@@ -79,13 +81,13 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A step or a gather.
 
     Attributes:
-        slot: the slot that it fills when it succeeds, as `<gather>:<position>`; empty for none.
-        error_slot: the slot that a step fills when it does not succeed.
-        after: the node that must succeed before a step is ready.
-        name: the name of a step's task.
-        task: the JSON of a step's `TaskMessage`.
-        members: the number of a gather's slots.
-        returns_errors: whether a gather returns the failures of its members as values.
+        slot: The slot that the node fills when it succeeds, as `<gather>:<position>`. Empty if it fills no slot.
+        error_slot: The slot that a step fills if it does not succeed.
+        after: The node that must succeed before a step is ready.
+        name: The name of a step's task.
+        task: The JSON of a step's `TaskMessage`.
+        members: The number of slots in a gather.
+        returns_errors: Whether a gather returns the failures of its members as values.
     """
 
     number: int
@@ -99,7 +101,7 @@ class FlowNode(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
 
 class ReadyStep(Struct, frozen=True):
-    """A step to publish. `is_repeat`: it was taken before, so the broker may have it already."""
+    """A step to publish. `is_repeat` is true if the step was taken before, so the broker may already have it."""
 
     number: int
     task: Raw
@@ -110,10 +112,10 @@ class FlowWork(Struct, frozen=True):
     """The work that is due in a flow.
 
     Attributes:
-        steps: to publish and `confirm`.
-        has_more: whether another call would return more steps.
-        is_finished: whether the flow has finished, and is not closed yet.
-        in_flight: how many steps of a running flow are taken and have not finished.
+        steps: The steps to publish and then pass to `confirm`.
+        has_more: Whether another call would return more steps.
+        is_finished: Whether the flow has finished but is not yet closed.
+        in_flight: The number of steps of a running flow that have been taken but have not finished.
     """
 
     steps: tuple[ReadyStep, ...] = ()
@@ -126,9 +128,9 @@ class FlowState(Struct, frozen=True):
     """The progress of a flow.
 
     Attributes:
-        steps: how many were added.
-        finished: how many of them have a result.
-        end: the node that finished the flow; `None` while it runs.
+        steps: The number of steps that have been added.
+        finished: The number of steps that have a result.
+        end: The node that finished the flow, or `None` if the flow is still running.
     """
 
     head: FlowHead
@@ -138,7 +140,7 @@ class FlowState(Struct, frozen=True):
 
 
 class ResultPage(Struct, frozen=True):
-    """Some of a node's `total` results. A number among the `items` stands for the results of that nested gather."""
+    """One page of a node's `total` results. An integer in `items` is the node number of a nested gather."""
 
     items: list[TaskResult | int]
     total: int = 1
@@ -149,9 +151,10 @@ class StepStatus(Struct, frozen=True):
     """The state of one step of a flow.
 
     Attributes:
-        task_id: its id, for `Service.handle`.
-        name: the name of its task.
-        state: `pending` before its turn, `submitted` while it is queued, running or delayed, and then its outcome.
+        task_id: The step's task ID, which can be passed to `Service.handle`.
+        name: The name of the step's task.
+        state: `pending` until the step is submitted, `submitted` while it is queued, running or delayed, and then its
+            outcome.
     """
 
     task_id: str
@@ -222,7 +225,7 @@ local function flow_on_recorded(key, result)
   if state_of(result) == 'succeeded' then succeed(flow, node) else fill(flow, node.error_slot or END, number) end
 end
 """
-"""The prefix of each script that stores results."""
+"""Lua code that is prepended to every script that stores results."""
 
 _PRELUDE: Final = f"""{_RULES}
 -- KEYS: the flow's hash. ARGV: its id, and then the script's own.
@@ -344,16 +347,17 @@ _NO_TASK: Final = FlowNode(number=0).task
 
 
 class FlowStore(Operations):
-    """The flows of all services."""
+    """The store operations for the flows of all services."""
 
     async def _run(self, operation: str, script: LuaScript, flow_id: str, *args: Any) -> Any:
         return await self.transport.run(operation, script, [f"fog:flow:{flow_id}"], [flow_id, *args])
 
     async def add(self, head: FlowHead, nodes: Sequence[FlowNode], lease_s: float) -> bool:
-        """Add the next nodes to a flow. Return false, and add nothing, if the flow has finished.
+        """Add the next batch of nodes to a flow. If the flow has already finished, add nothing and return `False`.
 
-        Step 1 creates the flow, a gather follows its members, and the node with the slot `END` is the last. Until then,
-        the next call must come within `lease_s` seconds. Otherwise the node `START` ends the flow, without a result.
+        Adding step 1 creates the flow. A gather must be added after its members, and the node with the slot `END` must
+        be added last. Until then, each call must follow the previous one within `lease_s` seconds. Otherwise, the
+        `START` node finishes the flow without a result.
         """
         pairs = [
             (encode(msgspec.structs.replace(node, task=_NO_TASK)).decode(), bytes(node.task).decode()) for node in nodes
@@ -365,9 +369,9 @@ class FlowStore(Operations):
         """Take a page of the ready steps, lowest number first.
 
         Args:
-            flow_id: the flow.
-            window: how many steps may be taken and not have finished.
-            lease_s: seconds after which they can be taken again, unless they are confirmed or have finished.
+            flow_id: The ID of the flow.
+            window: The maximum number of steps that may be taken but unfinished.
+            lease_s: Seconds after which the steps can be taken again, unless they are confirmed or have finished.
         """
         lease_ms = round(lease_s * 1000)
         found, has_more, is_finished, in_flight = await self._run("advance a flow", _TAKE, flow_id, window, lease_ms)
@@ -379,22 +383,25 @@ class FlowStore(Operations):
         await self._run("confirm the steps of a flow", _CONFIRM, flow_id, *numbers)
 
     async def close(self, flow_id: str, ttl_s: float) -> None:
-        """Let a flow that has finished expire in `ttl_s` seconds. Call it when the flow's result is recorded."""
+        """Set a finished flow to expire in `ttl_s` seconds. Call this once the flow's result has been recorded."""
         await self._run("close a flow", _CLOSE, flow_id, round(ttl_s * 1000))
 
     async def due(self, limit: int) -> list[str]:
-        """Return the ids of at most `limit` flows for which `take` may have work, the longest due first."""
+        """Return the IDs of up to `limit` flows for which `take` may have work, most overdue first."""
         return [each.decode(errors="replace") for each in await self._run("find due flows", _DUE, "due", limit)]
 
     async def state(self, flow_id: str) -> FlowState | None:
-        """Return the progress of a flow; `None` if there is no such flow."""
+        """Return the progress of a flow, or `None` if the flow does not exist."""
         head, steps, finished, end = await self._run("read a flow", _STATE, flow_id)
         if head is None:
             return None
         return FlowState(decode(head, FlowHead), int(steps), int(finished or 0), None if end is None else int(end))
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
-        """Return the result of a step, or a page of a gather's from position `start`; `None` if it has not finished."""
+        """Return a step's result, or a page of a gather's results starting at position `start`.
+
+        Return `None` if the node has not finished.
+        """
         if not (found := await self._run("read the results of a flow", _RESULTS, flow_id, node, start)):
             return None
         bodies, total, returns_errors = found
@@ -402,7 +409,7 @@ class FlowStore(Operations):
         return ResultPage(items, total, bool(returns_errors))
 
     async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
-        """Return the states of a page of steps, from the number `start`."""
+        """Return the statuses of a page of steps, starting at step number `start`."""
         found = await self._run("read the steps of a flow", _STEPS, flow_id, start)
         return [
             StepStatus(f"{flow_id}.{number}", name.decode(), state.decode())

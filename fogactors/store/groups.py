@@ -7,21 +7,21 @@ from typing import Final
 from fogactors.store.leases import Lease, fence_key, lease_lost
 from fogactors.store.transport import LuaScript, Operations
 
-# The keys of the RabbitMQ cluster. Those under `rabbitmq:` are the names and types of the shell-script scheduler that
-# fogactors replaces, so that existing scripts still find them.
+# The keys for the RabbitMQ cluster. Keys under `rabbitmq:` have the same names and types as in the shell-script
+# scheduler that fogactors replaces, so that existing scripts can still read them.
 CLUSTER_MASTER: Final = "rabbitmq:cluster:master"
 """The lease of the node that bootstraps the cluster and removes dead members."""
 CLUSTER_MEMBERS: Final = "rabbitmq:cluster:members"
-"""The group of all members, by their RabbitMQ names, such as `rabbit@rabbitmq1`."""
+"""The set of cluster members, identified by RabbitMQ node name, such as `rabbit@rabbitmq1`."""
 CLUSTER_STOPPING: Final = "fog:cluster:stopping"
 """The lease of the node that may stop its broker."""
 CLUSTER_RECOVERING: Final = "fog:cluster:recovering"
 """The lease of a node that is forming a new cluster. No other node joins until it has finished."""
 CLUSTER_WATCH: Final = "fog:cluster:watch"
-"""The time since which the holder of the master lease has watched the heartbeats."""
+"""The time at which the holder of the master lease started monitoring heartbeats."""
 
 PAUSED_QUEUES: Final = "fog:paused"
-"""The group of the queues from which no executor takes tasks."""
+"""The set of paused queues. Executors do not consume tasks from them."""
 
 _EXPIRE_MEMBERS: Final = LuaScript("""
 -- KEYS: members, lease, fence, watch. ARGV: owner, token, minimum watch time in ms. Returns the removed members, or nil

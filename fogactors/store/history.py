@@ -1,14 +1,14 @@
-"""The history of tasks in the store: a log of chunks, bounded by age and by size.
+"""Task history, stored as a log of chunks that is bounded by age and size.
 
-The store does not parse chunks; `fogactors.tasks.history` writes and reads them. The limits are in the store, too,
-so that a writer with other settings, or with none, cannot shorten the history.
+The store does not parse chunks; `fogactors.tasks.history` encodes and decodes them. The limits are also kept in the
+store, so that a writer with different or missing settings cannot shorten the history.
 
-| key in Redis | type | content |
+| Key | Type | Content |
 |---|---|---|
-| `fog:history:log` | stream | the chunks. Writers may not read it: it has the arguments of all services |
-| `fog:history:index:sizes` | list | the position and size of each chunk, by which writers trim the stream |
-| `fog:history:index:state` | hash | the last position, and the sum of the sizes |
-| `fog:history:limits` | hash | seconds and bytes |
+| `fog:history:log` | stream | The chunks. Writers cannot read them, because they contain every service's arguments. |
+| `fog:history:index:sizes` | list | The position and size of each chunk, which writers use to trim the stream |
+| `fog:history:index:state` | hash | The last position and the total size |
+| `fog:history:limits` | hash | The maximum age in seconds and the maximum size in bytes |
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from fogactors.store.transport import LuaScript, Operations
 
 KEEP_S: Final = 7 * 24 * 3600.0
 MAX_MB: Final = 64
-"""The default limits."""
+"""The default size limit in MiB. `KEEP_S` is the default age limit."""
 CHUNK_BYTES: Final = 256 * 1024
-"""The largest chunk. A page ends when it has this many bytes, so that it fits into one message."""
+"""The maximum size of a chunk. A page is complete once it reaches this size, so that it fits in one message."""
 OVERHEAD_BYTES: Final = 200
-"""Added to the size of each chunk: this approximates the cost of its index entries."""
+"""Bytes added to the size of each chunk to account for the approximate size of its index entries."""
 
 
 class Page(Struct, frozen=True):
-    """A part of the log. A position is the time at which a chunk was appended, in microseconds since 1970.
+    """A page of the log. A chunk's position is the time it was appended, in microseconds since the Unix epoch.
 
     Attributes:
-        first: the position of the oldest chunk in the whole log; `None`: it is empty.
-        chunks: positions and chunks, oldest first; empty at the end of the log.
+        first: The position of the oldest chunk in the whole log, or `None` if the log is empty.
+        chunks: `(position, chunk)` pairs, oldest first. The list is empty at the end of the log.
     """
 
     first: int | None
     chunks: list[tuple[int, bytes]]
 
 
-# The keys are not passed as KEYS: for those Redis requires the permission both to read and to write.
+# The keys are not passed in KEYS, because Redis would then require both read and write permission for each of them.
 _COMMON: Final = """
 local log, limits = 'fog:history:log', 'fog:history:limits'
 local sizes, state = 'fog:history:index:sizes', 'fog:history:index:state'
@@ -99,14 +99,14 @@ class HistoryStore(Operations):
     """The log of task history chunks."""
 
     async def append(self, chunk: bytes) -> None:
-        """Append a chunk, and delete the oldest ones beyond the limits. After a lost reply it may be stored twice."""
+        """Append a chunk and trim the log to its limits. If the reply is lost, the chunk may be stored twice."""
         await self.transport.run("write the history", _APPEND, [], [chunk])
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
-        """Set the limits, and delete the chunks beyond them."""
+        """Set the limits, and delete the chunks that exceed them."""
         await self.transport.run("limit the history", _LIMIT, [], [keep_s, max_bytes])
 
     async def read(self, after: int) -> Page:
-        """Return the next chunks after a position; 0 is before the first."""
+        """Return the page of chunks that follows a position. Pass 0 to read from the start of the log."""
         first, found = await self.transport.run("read the history", _READ, [], [after])
         return Page(int(first) if first else None, [(int(position), chunk) for position, chunk in found])

@@ -1,4 +1,4 @@
-"""Idempotency keys. The string `fog:once:<key>` names the task that holds a key."""
+"""Idempotency keys. The string `fog:once:<key>` identifies the task that holds a key."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from fogactors.store.transport import LuaScript, Operations, ttl_ms
 class Claim:
     """The task that holds an idempotency key.
 
-    `confirmed`: the broker has confirmed its publish. Otherwise the task may or may not have arrived, and must be
-    published again under the same id.
+    `confirmed` is true if the broker has confirmed the task's publish. Otherwise, the task may or may not have reached
+    the broker, and it must be published again with the same ID.
     """
 
     task_id: str

@@ -2,8 +2,8 @@
 
 | Key | Type | Content |
 |---|---|---|
-| The name of a lease | string | Its owner |
-| `fog:fence:<name>` | string | Its fencing token |
+| The name of a lease | string | The owner of the lease |
+| `fog:fence:<name>` | string | The fencing token of the lease |
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fogactors.store.transport import LuaScript, Operations, ttl_ms
 
 @dataclass(slots=True, frozen=True)
 class Lease:
-    """An exclusive right that expires `ttl_s` seconds after its last renewal.
+    """An exclusive lock that expires `ttl_s` seconds after its last renewal.
 
     `token` is a fencing token (Kleppmann, "How to do distributed locking"). It increases with each new holder, and
     writes with an older token are rejected.

@@ -1,17 +1,18 @@
-"""Concurrency and rate limits of tasks.
+"""Concurrency and rate limits for tasks.
 
-A limit has permits, which are leases, the time of its next start, and a waiting list. The list holds only tickets: the
-tasks stay with the broker, so a store that loses its data loses no task. The rate follows the generic cell rate
-algorithm (ITU-T I.371).
+A limit consists of permits (which are leases), the time of the next allowed start, and a waiting list. The list holds
+only tickets that identify the waiting tasks. The tasks themselves stay in the broker, so none are lost if the store
+loses its data. Rate limiting uses the generic cell rate algorithm (ITU-T I.371).
 
-| key in Redis | type | content |
+| Key | Type | Content |
 |---|---|---|
-| `fog:limit:state:<key>` | hash | the times below, in seconds |
-| `fog:limit:permits:<key>` | sorted set | holders by expiry time |
-| `fog:limit:waiting:<key>` | sorted set | tickets, all with the score 0 |
+| `fog:limit:state:<key>` | hash | The times described below, in seconds |
+| `fog:limit:permits:<key>` | sorted set | Permit holders, scored by expiry time |
+| `fog:limit:waiting:<key>` | sorted set | Tickets, all with a score of 0 |
 
-`next_start` is the earliest start that the rate allows. `moved` is when a permit was last acquired, or became free
-after all were in use. `hurry_until` is the end of `HURRY_S`. `run_s` and `lag_s` are described in `PermitWait`.
+`next_start` is the earliest start time that the rate allows. `moved` is the last time that a permit was acquired, or
+became free after all permits were in use. `hurry_until` is when the current `HURRY_S` period expires. `run_s` and
+`lag_s` are described in `PermitWait`.
 """
 
 from __future__ import annotations
@@ -24,33 +25,33 @@ from msgspec.structs import astuple
 from fogactors.store.transport import LuaScript, Operations, transient
 
 SKIP_AFTER_S: Final = 2.0
-"""How long a free permit is kept for the first ticket. This is longer than a requeue takes."""
+"""How long a free permit is reserved for the first ticket. This is longer than a requeue takes."""
 SKIP_NEXT_S: Final = 0.2
 HURRY_S: Final = 15.0
-"""For this long after a ticket is skipped, `SKIP_NEXT_S` applies, so that many absent tasks do not stall the list."""
+"""How long `SKIP_NEXT_S` replaces `SKIP_AFTER_S` after a skip, so that many stale tickets do not stall the list."""
 STAGGER_S: Final = 0.1
 """An extra wait, multiplied by the logarithm of a ticket's position, so that earlier tickets are served first."""
 CATCH_UP_S: Final = 0.25
-"""A start that is late by less than this does not move the next one, so that round trips do not lower the rate."""
+"""A start that is late by less than this does not delay the next one, so that latency does not lower the rate."""
 KEEP_S: Final = 120.0
-"""How long an unused limit is kept beyond its lease and its interval."""
+"""How long the keys of an unused limit are kept, in addition to its lease duration and interval."""
 LAG_S: Final = 0.05
-"""The largest lag that counts for the mean. A longer one comes from an absent task, not from round trips."""
+"""The cap on each sample of the average lag. A longer lag is caused by a missing task rather than by latency."""
 SMOOTHING: Final = 0.1
-"""The weight of the last value in a mean."""
+"""The weight of the latest sample in a moving average."""
 
 
 class Permit(Struct, frozen=True):
-    """The right of one delivery to run under a limit, or the request for it.
+    """Permission for one delivery to run under a limit, or a request for that permission.
 
     Attributes:
-        key: the limit; without line breaks.
-        channel: gets the notification `<key>\\n<ticket>` when that ticket should ask again.
-        ticket: identifies the task. Tickets are served in their order as text.
-        holder: identifies the delivery.
-        at_once: the number of permits; 0: any number, and none is stored.
-        interval_s: the time between two starts; 0: any rate.
-        lease_s: how long a permit lasts without a renewal.
+        key: The name of the limit. It must not contain line breaks.
+        channel: The channel that receives the notification `<key>\\n<ticket>` when that ticket should retry.
+        ticket: The task's entry in the waiting list. Tickets are served in lexicographic order.
+        holder: An identifier for the delivery.
+        at_once: The number of permits. If 0, concurrency is unlimited and no permits are stored.
+        interval_s: The minimum time between starts. If 0, the rate is unlimited.
+        lease_s: How long a permit lasts without being renewed.
     """
 
     key: str
@@ -70,12 +71,12 @@ class PermitWait(Struct, frozen=True):
     """The reply to a task that may not start yet. Times are in seconds.
 
     Attributes:
-        position: the number of tickets before its own.
-        retry_after_s: when the reply may change without a notification.
-        rate_s: when the rate allows the next start.
-        run_s: the mean run time; 0 while no run has finished.
-        lag_s: the mean time that a free permit waits for its task.
-        stalled_s: for how long no permit was taken or became free.
+        position: The number of tickets ahead of the task's ticket.
+        retry_after_s: The time until the reply may change without a notification.
+        rate_s: The time until the rate limit allows the next start.
+        run_s: The average run time, or 0 if no run has finished yet.
+        lag_s: The average time that a free permit stays unused before the next task acquires it.
+        stalled_s: The time since a permit was last acquired or became free.
     """
 
     position: int
@@ -116,7 +117,7 @@ if redis.call('ZREMRANGEBYSCORE', permits, '-inf', now) > 0 and was_full then mo
 local is_held = redis.call('ZSCORE', permits, holder)
 """
 
-# With this first line a full Redis rejects the whole script. The other two still run, because they delete first.
+# The `#!lua` line makes a full Redis reject this whole script. The other two still run, because they delete first.
 ACQUIRE: Final = LuaScript(f"""#!lua{_LOAD}
 -- Returns nil, or the fields of `PermitWait`; times as text, because Redis would truncate numbers to integers.
 if not is_held then
@@ -171,22 +172,26 @@ class LimitStore(Operations):
     """
 
     async def acquire(self, permit: Permit) -> PermitWait | None:
-        """Take a permit and return `None`, or put the ticket on the waiting list.
+        """Acquire a permit and return `None`, or add the ticket to the waiting list and return a `PermitWait`.
 
-        Only the first ticket gets a permit. If it leaves one unused for `SKIP_AFTER_S`, a later one gets it, and those
-        before it leave the list until they ask again. A repeated call takes no second permit; without `at_once` it
-        waits for another start, which errs on the slow side.
+        Only the first ticket can acquire a permit. If it leaves a permit unused for `SKIP_AFTER_S`, a later ticket
+        acquires it, and the skipped tickets are removed from the list until their tasks retry. Repeating a successful
+        call does not acquire a second permit. If `at_once` is 0, the repeated call waits for the next allowed start,
+        which can lower the rate but never exceeds it.
         """
-        durable = permit.at_once > 0 or permit.interval_s >= 1  # A shorter interval passes during a restart.
+        durable = permit.at_once > 0 or permit.interval_s >= 1  # A shorter interval would elapse during a restart.
         reply = await self._run("acquire a permit", ACQUIRE, permit, durable=durable)
         return None if reply is None else PermitWait(reply[0], *map(float, reply[1:]))
 
     async def renew(self, permit: Permit) -> bool:
-        """Extend a permit, or replace an expired one if one is free. Return whether the holder has one now."""
+        """Extend a permit, or reacquire an expired one if a permit is free. Return whether the holder has a permit."""
         return bool(await self._run("renew a permit", _RENEW, permit, durable=False))
 
     async def release(self, permit: Permit, run_s: float) -> None:
-        """Release a permit or a position on the list. Idempotent. `run_s`: seconds that the task ran, or 0."""
+        """Release a permit, or remove its ticket from the waiting list. This method is idempotent.
+
+        `run_s` is the task's run time in seconds, or 0 if the task did not run.
+        """
         await self._run("release a permit", _RELEASE, permit, run_s, durable=False)
 
     async def _run(self, operation: str, script: LuaScript, permit: Permit, *more: float, durable: bool) -> Any:

@@ -30,21 +30,22 @@ from fogactors.store.transport import Argument, BlockingTransport, LuaScript, No
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
-"""The total timeout of a request in seconds: the wait for a connection, the login, the reply, and a retry."""
+"""The total timeout of a request in seconds, including the wait for a connection, the login and one retry."""
 
 RETRIES: Final = 1
 """The number of retries by redis-py, because a pooled connection may have been closed by the server."""
 RETRY_AFTER: Final = (ConnectionError, ReadOnlyError, MasterDownError)
-"""Errors after which redis-py opens a new connection and retries. After a failover the old master is a replica that
-rejects writes, and the host name leads to the new one. Timeouts are not retried: a store that is unavailable would only
-look slow."""
+"""Errors after which redis-py reconnects and retries. After a failover, the old master is a replica that rejects
+writes, and the host name resolves to the new master. Timeouts are not retried, because that would make an unavailable
+store appear merely slow."""
 CONNECTIONS: Final = 16
-"""Simultaneous requests. Redis handles one at a time, so more would only wait there; and redis-py raises at 100."""
+"""The maximum number of concurrent requests. Redis handles one request at a time, so additional requests would only
+queue on the server. redis-py also raises an error at 100 connections."""
 
 POLL_S: Final = 1.0
-"""Seconds after which a waiting listener checks whether it is closed."""
+"""How often a waiting subscriber checks whether it has been closed, in seconds."""
 SILENCE_S: Final = 3.0
-"""Seconds without even a reply to a ping, after which a listener has lost the store."""
+"""Seconds without any message or ping reply after which a subscriber considers the store unavailable."""
 
 
 class RedisTransport(Transport):
@@ -128,9 +129,9 @@ class RedisTransport(Transport):
 
 
 class _Notifications:
-    """A subscription. Implements `Notifications`.
+    """A Redis subscription that implements `Notifications`.
 
-    redis-py subscribes again after a broken connection. It does not notice one that died silently, so we send pings.
+    redis-py resubscribes when a connection breaks, but it cannot detect one that dies silently, so we send pings.
     """
 
     def __init__(self, pubsub: PubSub) -> None:
@@ -185,16 +186,16 @@ def _options(name: str, retry: type[AsyncRetry | Retry]) -> dict[str, Any]:
 
 @contextmanager
 def _translated(operation: str) -> Generator[None]:
-    """Raise the errors of redis-py as `StoreRejected` or `StoreUnavailable`, with `operation` was attempted."""
+    """Convert redis-py errors to `StoreRejected` or `StoreUnavailable`, prefixing the message with `operation`."""
     try:
         yield
     except (AuthenticationError, NoPermissionError) as error:
-        raise StoreRejected(f"{operation}: Redis refuses: {error}") from error
+        raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
     except (RedisError, OSError) as error:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
-            raise StoreRejected(f"{operation}: Redis shows a certificate that is not trusted: {error}") from error
-        if "NOPERM" in str(error) or "ACL failure" in str(error):  # from a script it is a plain ResponseError
-            raise StoreRejected(f"{operation}: Redis refuses: {error}") from error
+            raise StoreRejected(f"{operation}: the Redis server's certificate is not trusted: {error}") from error
+        if "NOPERM" in str(error) or "ACL failure" in str(error):  # Scripts report these as a plain ResponseError.
+            raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
         raise StoreUnavailable(f"{operation}: {type(error).__name__}: {error}") from error
     except RuntimeError as error:
         if not _is_closed_transport(error):
@@ -224,5 +225,5 @@ def _ignore_errors() -> Generator[None]:
 
 
 def _is_closed_transport(error: RuntimeError) -> bool:
-    """Return whether uvloop refused a write on a closed connection. redis-py does not translate this error."""
+    """Return whether uvloop rejected a write on a closed connection. redis-py does not translate this error."""
     return "the handler is closed" in str(error)

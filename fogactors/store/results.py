@@ -3,7 +3,7 @@
 | Key | Type | Content |
 |---|---|---|
 | `fog:result:<task id>` | string | The JSON of a `TaskResult` |
-| `fog:cancelled` | sorted set | `<generation>:<task id>` by expiry time |
+| `fog:cancelled` | sorted set | `<generation>:<task id>`, scored by expiry time |
 """
 
 from __future__ import annotations
@@ -113,11 +113,11 @@ class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
     async def record(self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S) -> Recorded:
-        """Store a result and notify its `done_channel`, unless there is one of the same or a newer generation.
+        """Store a result and notify its `done_channel`, unless a result of the same or a newer generation exists.
 
         Returns:
-            `duplicate` if a different result is stored. An identical result is `recorded` again, so that a client can
-            repeat the call after a lost reply.
+            `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
+            `recorded`, so that a client can retry after a lost reply.
         """
         task_id = result.task_id
         keys = [result_key(task_id), attempt_key(result.generation, task_id)]

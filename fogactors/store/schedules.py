@@ -1,13 +1,13 @@
 """The state of schedules.
 
 A client reads a schedule, computes its next state, and writes it back unless another client has changed it
-(compare-and-swap). `fogactors.tasks.schedules` has the rules.
+(compare-and-swap). The scheduling rules are in `fogactors.tasks.schedules`.
 
-| key in Redis | type | content |
+| Key | Type | Content |
 |---|---|---|
-| `fog:schedule:state:<service>/<name>` | hash | `revision`, and as `body` the JSON of a `Schedule` |
-| `fog:schedule:wake:<service>` | sorted set | the ids of its schedules, by `Schedule.wake` |
-| `fog:schedule:ids` | sorted set | all ids, in alphabetical order |
+| `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
+| `fog:schedule:wake:<service>` | sorted set | The IDs of the service's schedules, scored by `Schedule.wake` |
+| `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ Overlap = Literal["skip", "queue", "allow", "replace"]
 
 
 class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The due times of a schedule, and its policies. It has either `cron` or `every_s`; `Service.every` describes the
-    other fields."""
+    """The due times and policies of a schedule.
+
+    Exactly one of `cron` and `every_s` is set. See `Service.every` for the other fields.
+    """
 
     cron: str = ""
     every_s: int = 0
@@ -38,7 +40,7 @@ class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Template(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The task of each run, as the arguments of `Submitter.submit_raw`."""
+    """The task to submit for each run. The fields are arguments of `Submitter.submit_raw`."""
 
     name: str
     args: Raw = Raw(b"{}")
@@ -52,7 +54,7 @@ class Template(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Definition(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The part of a schedule that its author decides. `retry_s`: the longest delay before a retry, in seconds."""
+    """The user-defined part of a schedule. `retry_s` is the maximum delay before a retry, in seconds."""
 
     timing: Timing
     task: Template
@@ -63,10 +65,10 @@ class ScheduleRun(Struct, frozen=True, kw_only=True):
     """One run of a schedule.
 
     Attributes:
-        task_id: the id of its task.
-        due: its due time.
-        submitted: when a worker last started to publish it, or found its queue paused.
-        state: `unfinished` until its task has a result; `unknown` if there was none for too long.
+        task_id: The ID of the run's task.
+        due: The time at which the run was due.
+        submitted: When a worker last started publishing the task, or found that its queue was paused.
+        state: `unfinished` until the task has a result, and then its outcome. `unknown` if no result arrived in time.
     """
 
     task_id: str
@@ -76,23 +78,24 @@ class ScheduleRun(Struct, frozen=True, kw_only=True):
 
 
 class Schedule(Struct, kw_only=True, omit_defaults=True):
-    """A schedule with its state. All times are by the store's clock.
+    """A schedule and its state. All times use the store's clock.
 
     Attributes:
-        id: `<service>/<name>`.
-        revision: a random string that changes with each write.
-        wake: when a worker must process it next.
-        declared: when a worker last confirmed that its code or settings have this definition; `None` for a schedule
-            that was added at run time.
-        next_due: the first due time that no worker has claimed. It never expires, so no catch-up repeats a run.
-        requested: when an extra run was requested, until it starts.
-        waiting: claimed due times that wait for the end of the last run.
-        outbox: claimed due times whose tasks the broker has not confirmed.
-        replaced: the task to cancel before the outbox is published.
-        last: the latest run.
-        missed: how many due times had no run because no worker could submit one in time.
-        skipped: how many had none because an earlier run was unfinished.
-        error: why the outbox could not be published.
+        id: The schedule ID, in the form `<service>/<name>`.
+        revision: A random string that changes with each write.
+        wake: When a worker must next process the schedule.
+        declared: When a worker last confirmed that its code or settings contain this definition, or `None` if the
+            schedule was added at run time.
+        next_due: The earliest due time that no worker has claimed. It never expires, so catching up after an outage
+            cannot repeat a run.
+        requested: When an extra run was requested. It is reset to `None` when that run is submitted.
+        waiting: Claimed due times that are waiting for the previous run to finish.
+        outbox: Claimed due times whose tasks the broker has not yet confirmed.
+        replaced: The ID of the task to cancel before the outbox is published.
+        last: The most recent run.
+        missed: The number of runs that were dropped because no worker could submit them in time.
+        skipped: The number of runs that were dropped because an earlier run had not finished.
+        error: The reason that the outbox could not be published, if any.
     """
 
     id: str
@@ -148,27 +151,27 @@ return 1
 
 
 class ScheduleStore(Operations):
-    """The schedules of all services."""
+    """The store operations for the schedules of all services."""
 
     async def get(self, schedule_id: str) -> Schedule | None:
-        """Return a schedule, if it exists. Raises `WireError` if it cannot be read."""
+        """Return a schedule, or `None` if it does not exist. Raises `WireError` if it cannot be decoded."""
         body = await self.transport.run("read a schedule", _GET, [_STATE + schedule_id], [])
         return decode(body, Schedule) if body else None
 
     async def swap(self, schedule_id: str, revision: str, new: Schedule | None) -> bool:
-        """Replace a schedule if it still has this revision, and return whether it is `new` now. Idempotent.
+        """Replace a schedule if it still has the given revision, and return whether the store now holds `new`.
 
-        An empty revision creates the schedule, and `None` deletes it.
+        Pass an empty `revision` to create the schedule, or `None` as `new` to delete it. This method is idempotent.
         """
         keys = [_STATE + schedule_id, _WAKE + service_of(schedule_id), _IDS]
         content = [""] if new is None else [new.revision, encode(new), new.wake.timestamp()]
         return bool(await self.transport.run("write a schedule", _SWAP, keys, [schedule_id, revision, *content]))
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
-        """Return `wake` and the id of a service's schedules, the earliest first, up to `until`. Both are Unix times."""
+        """Return `(wake, id)` for a service's schedules that wake by `until`, earliest first. Times are Unix times."""
         found = await self.transport.run("read the due schedules", _UPCOMING, [_WAKE + service], [until, limit])
         return [(float(wake), each.decode()) for each, wake in zip(found[::2], found[1::2], strict=True)]
 
     async def ids(self, after: str, limit: int) -> list[str]:
-        """Return the ids that follow `after`, in alphabetical order."""
+        """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
         return [each.decode() for each in await self.transport.run("list the schedules", _PAGE, [_IDS], [after, limit])]

@@ -1,7 +1,7 @@
 """The results of `ctx.step`.
 
-The steps of a task are the hash `fog:steps:<task id>`. The key has no generation, so that a replayed dead letter
-continues after its finished steps.
+A task's steps are stored in the hash `fog:steps:<task id>`. The key does not include the generation, so that a replayed
+dead letter skips the steps that have already finished.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from fogactors.store.transport import LuaScript, Operations
 
 STEP_TTL_S: Final = 7 * 24 * 3600.0
-"""Seconds that the steps of an unfinished task are kept by default: as long as a dead letter."""
+"""The default lifetime of an unfinished task's steps in seconds. It matches the retention of dead letters."""
 
 
 _GET: Final = LuaScript("return redis.call('HGET', KEYS[1], ARGV[1])")
@@ -36,13 +36,16 @@ class StepStore(Operations):
         return None if value is None else value.decode()
 
     async def put(self, task_id: str, name: str, value: str, ttl_s: float) -> str:
-        """Store a value unless the step has one, and keep all steps of the task for `ttl_s`. Return the stored one."""
+        """Store a step's value unless it already has one, and return the stored value.
+
+        This also resets the expiry of all the task's steps to `ttl_s` seconds.
+        """
         return (
             await self.transport.run("store a step", _PUT, _keys(task_id), [name, value, math.ceil(ttl_s * 1000)])
         ).decode()
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
-        """Delete all steps of a task after `ttl_s`."""
+        """Set all steps of a task to expire in `ttl_s` seconds."""
         await self.transport.run("expire steps", _EXPIRE, _keys(task_id), [math.ceil(ttl_s * 1000)])
 
 

@@ -112,7 +112,7 @@ class Transport(ABC):
         """Close the connections and stop the subscriptions."""
 
     async def describe(self) -> dict[str, Any]:
-        """Return the fields of the Redis `INFO` command and the `appendfsync` setting, as far as they are available."""
+        """Return the fields of the Redis `INFO` command and the `appendfsync` setting, where available."""
         return {}
 
     def check_open(self, operation: str) -> None:

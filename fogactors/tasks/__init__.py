@@ -1,5 +1,5 @@
 """The task engine: define, submit, run and settle tasks.
 
-This file exports nothing. A worker process imports `fogactors.tasks.task` through its tasks, and should not load the
-event loop and the broker's client that it never uses.
+This module exports nothing. Worker processes import `fogactors.tasks.task` through their task modules, and should not
+have to load the event loop and the broker client, which they never use.
 """

@@ -32,14 +32,14 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import CONTROL, REPLIES, command_exchange
 
 COMMAND_WAIT_S: Final = 1.0
-"""How long answers are collected."""
+"""The default number of seconds to collect replies."""
 BUS_TIMEOUT_S: Final = 2.0
 """How long to wait for a connection, and for the broker to confirm the command."""
 
 Enough = Callable[[list[ControlReply]], bool]
 
 CommandHandler = Callable[["ControlActor", Control], Awaitable[Any]]
-"""Carries out a command in a role. The result is the `data` of the answer. Raises `ActorError`."""
+"""A function that executes a command in a role and returns the `data` of the reply. It may raise `ActorError`."""
 
 COMMAND_PREFETCH: Final = 16
 REPLY_TIMEOUT_S: Final = 2.0
@@ -66,7 +66,7 @@ class _PendingCommand:
 
 
 async def broadcast_cancel(bus: Bus, task_id: str) -> None:
-    """Tell the executors that a task is cancelled, without asking for answers. Raises `BusError`."""
+    """Notify the executors that a task is cancelled, without requesting replies. Raises `BusError`."""
     control = Control(id=secrets.token_hex(8), command="cancel", at=datetime.now(UTC), task_id=task_id)
     message = Message(encode(control), type="control", persistent=False)
     await bus.publish(command_exchange("cancel"), "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
@@ -89,19 +89,20 @@ class CommandClient:
         wait_s: float = COMMAND_WAIT_S,
         enough: Enough | None = None,
     ) -> list[ControlReply]:
-        """Send a command to the roles, and return their answers, sorted by node and role.
+        """Send a command to the roles and return their replies, sorted by node and role.
 
         Args:
-            command: the command.
-            task_id: the task that it is about.
-            node: only the roles of this node.
-            role: only this role; `tier-executor` means the executors of all tiers, and `=NAME` exactly this one.
-            wait_s: seconds in which answers are collected.
-            enough: gets the answers so far, and ends the wait early if it returns true.
+            command: The command to send.
+            task_id: The ID of the task that the command applies to.
+            node: If given, only the roles on this node execute the command.
+            role: If given, only this role executes the command. `tier-executor` matches the executors of all tiers,
+                and `=NAME` requires an exact match.
+            wait_s: How long to collect replies, in seconds.
+            enough: A predicate that receives the replies so far. If it returns true, the wait stops early.
 
         Raises:
-            BusUnavailable: there is no connection, or it was lost before there were enough answers.
-            AccessRefused: the user may not send this command.
+            BusUnavailable: There is no connection, or it was lost before enough replies arrived.
+            AccessRefused: The user is not permitted to send this command.
         """
         with anyio.move_on_after(BUS_TIMEOUT_S):
             await self._bus.wait_open()
@@ -118,16 +119,16 @@ class CommandClient:
                 await asked.done.wait()
         except AccessRefused as error:
             needs = "operator" if exchange == CONTROL else "submitter"
-            text = f"{command}: user {self._bus.user} may not give this command; log in as one with the role {needs}"
+            text = f"{command}: user {self._bus.user} may not send this command; log in as a user with the role {needs}"
             raise AccessRefused(text, unsent=message) from error
         finally:
             del self._replies.pending[id_]
         if not self._replies.is_open and not asked.has_enough:
-            raise BusUnavailable(f"{command}: the connection was lost while waiting for answers", unsent=message)
+            raise BusUnavailable(f"{command}: the connection was lost while waiting for replies", unsent=message)
         return sorted(asked.replies, key=lambda reply: (reply.node, reply.role))
 
     async def close(self) -> None:
-        """Stop listening for replies. The broker deletes the queue with the connection."""
+        """Stop listening for replies. The broker deletes the reply queue when the connection closes."""
         await self._replies.close()
 
 
@@ -146,11 +147,11 @@ class ControlActor(ConsumerActor):
     """The actor that receives commands, as the last child of a role's supervision tree.
 
     Args:
-        bus: the connection.
-        node: the node's name.
-        role: the role's name.
-        handlers: the commands that this role knows besides `ping` and `tree`. It ignores all others.
-        on_listening: called when the actor has subscribed.
+        bus: The broker connection.
+        node: The name of the node.
+        role: The name of the role.
+        handlers: The commands that this role supports in addition to `ping` and `tree`. Other commands are ignored.
+        on_listening: A callback that runs once the actor has subscribed.
     """
 
     def __init__(
@@ -173,7 +174,7 @@ class ControlActor(ConsumerActor):
             await self._subscribe()
 
     async def _subscribe(self) -> None:
-        # A new name each time: after a lost connection the broker may keep the old queue for a while.
+        # Use a new name each time, because the broker may keep the old queue for a while after a lost connection.
         name = control_queue(self.bus.user, self._node, self._role, secrets.token_hex(4))
         exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
         queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
@@ -183,7 +184,7 @@ class ControlActor(ConsumerActor):
         if not self.consumers:
             await self._subscribe()
         if self._on_listening is not None:
-            with suppress(ActorError):  # the other actor is down, and loads everything when it starts
+            with suppress(ActorError):  # The other actor is down. It reloads its state when it restarts.
                 await self._on_listening(self)
         await super().run()
 
@@ -195,7 +196,7 @@ class ControlActor(ConsumerActor):
         try:
             control = decode(delivery.body, Control, delivery.content_type)
         except WireError:
-            return  # a dead letter from every role would not help anybody
+            return  # Drop the command. Otherwise, every role would create a dead letter for it.
         handler = self._handlers.get(control.command)
         if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_addressed(control):
             return
@@ -206,17 +207,18 @@ class ControlActor(ConsumerActor):
             reply.data = Raw(msgspec.json.encode(await handler(self, control)))
         except ActorError as error:
             reply.error = str(error)
-        except Exception as error:  # a failed command must not end this actor
+        except Exception as error:  # A failed command must not crash this actor.
             reply.error = brief(error_info(error))
         if control.reply_to:
             message = Message(encode(reply), type="control_reply", correlation_id=control.id, persistent=False)
             try:
                 await self.bus.publish(REPLIES, control.reply_to, message, mandatory=False, timeout=REPLY_TIMEOUT_S)
             except BusError:
-                return  # the client has its own deadline
+                return  # The client will time out.
 
     def _is_addressed(self, control: Control) -> bool:
-        # `tier-executor` means all tiers, `tier-executor-light` one, of all services. With `=` it is the whole name.
+        # `tier-executor` matches every tier and `tier-executor-light` matches one, in both cases for all services.
+        # A leading `=` requires an exact match.
         role = control.role
         right_role = role is None or self._role == role.removeprefix("=") or self._role.startswith(f"{role}-")
         return right_role and control.node in (None, self._node)

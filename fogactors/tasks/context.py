@@ -1,4 +1,4 @@
-"""The context of a running task: its id, its attempt, its progress and its steps."""
+"""The context of a running task, which provides its ID, attempt number, progress reporting and steps."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ R = TypeVar("R")
 F = TypeVar("F", bound="Callable[..., Any]")
 
 NOTE_LIMIT: Final = 500
-"""Characters of a progress note. It is part of every answer about the task."""
+"""The maximum length of a progress note, in characters. The note is included in every status reply."""
 
 
 def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[[F], F]:
@@ -33,7 +33,8 @@ def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[
     For example, a handle is stored as an ID, and must be attached to its service again.
 
     Args:
-        decode: takes the method's object, the stored JSON and the step's call, and returns the result.
+        decode: A function that takes the method's instance, the stored JSON and the step's call, and returns the
+            decoded result.
     """
 
     def mark(method: F) -> F:
@@ -44,7 +45,7 @@ def step_decoder(decode: Callable[[Any, bytes, partial[Any]], Any]) -> Callable[
 
 
 class ProgressReporter:
-    """The progress of running work."""
+    """The most recent progress that a running task or handler has reported."""
 
     __slots__ = ("__weakref__", "note", "progress_value")
 
@@ -53,24 +54,24 @@ class ProgressReporter:
         self.note = ""
 
     def progress(self, value: float, note: str = "") -> None:
-        """Report how far the work is, for everyone who asks for its status.
+        """Report progress, which callers can read from the task's status.
 
-        The progress is only kept in memory, so this may be called from any thread and as often as needed.
+        Progress is only kept in memory, so you can call this method from any thread and as often as you like.
 
         Args:
-            value: from 0 to 1.
-            note: the same in words, at most 500 characters.
+            value: The fraction of the work that is complete, from 0 to 1.
+            note: A description of the current progress. It is truncated to 500 characters.
 
         Raises:
-            ValueError: `value` is another number.
+            ValueError: `value` is not between 0 and 1.
         """
         if not 0 <= value <= 1:
-            raise ValueError(f"progress is a number from 0 to 1, not {value!r}")
+            raise ValueError(f"progress must be a number from 0 to 1, not {value!r}")
         self.progress_value, self.note = float(value), note[:NOTE_LIMIT]
 
 
 class AttemptInfo(Struct, frozen=True, array_like=True):
-    """The data about one attempt that a worker process gets."""
+    """The details of one attempt, in the form that is sent to a worker process."""
 
     id: str = ""
     attempt: int = 1
@@ -80,24 +81,32 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
-        """Return the data of the next attempt of a task."""
+        """Return the details of a task's next attempt."""
         return cls(task.id, task.attempt, max(1, task.max_attempts), task.correlation_id or task.id, task.due)
 
 
 class Context(ProgressReporter):
-    """The running attempt, as the task's own function sees it.
+    """Information about the current attempt of a task, with methods for reporting progress and running steps.
 
-    The worker fills a parameter with the default `Context()`; callers leave it out. In a direct call, such as a unit
-    test, the function gets the default.
+    To receive the context, give the task function a parameter whose default is `Context()`::
+
+        @shop.task(retry=3)
+        async def charge(order: str, ctx: Context = Context()) -> None:
+            ctx.log.info("Starting attempt %d of %d", ctx.attempt, ctx.max_attempts)
+            ctx.progress(0.5, "Contacting the bank")
+
+    Callers omit this parameter, and the worker supplies it. When the function is called directly, as in a unit test,
+    it receives the default context.
 
     Attributes:
-        id: the task's id; empty where it is no task.
-        attempt: the number of this attempt, from 1.
-        max_attempts: how many attempts there may be.
-        correlation_id: the id of the conversation that the task belongs to. Everything that the task publishes and
-            submits belongs to the same conversation.
-        due: for the run of a schedule its due time in UTC, however late it starts; otherwise `None`.
-        log: a standard logger with the task's name. Its messages are in the worker's log, with the task's ids.
+        id: The ID of the task, or an empty string if the function was called directly.
+        attempt: The number of this attempt, starting at 1.
+        max_attempts: The maximum number of attempts, including the first.
+        correlation_id: An ID shared by related tasks, events and calls. Everything that this task publishes or
+            submits inherits it.
+        due: The time in UTC at which a scheduled run was due, even if it started late. `None` if the task was not
+            started by a schedule.
+        log: A standard logger named after the task. Its records appear in the worker's log along with the task's IDs.
     """
 
     __slots__ = ("_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts")
@@ -111,6 +120,16 @@ class Context(ProgressReporter):
         name: str = "",
         due: datetime | None = None,
     ) -> None:
+        """Create a context. Use the defaults in a task's signature, and pass values to simulate an attempt in a test.
+
+        Args:
+            id: The ID of the task.
+            attempt: The number of the attempt, starting at 1.
+            max_attempts: The maximum number of attempts.
+            correlation_id: The correlation ID of the task.
+            name: The name of the logger in `log`. Defaults to the root logger.
+            due: The time at which a scheduled run was due.
+        """
         super().__init__()
         self.id = id
         self.attempt = attempt
@@ -128,32 +147,56 @@ class Context(ProgressReporter):
     @overload
     async def step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
     async def step(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function and store its result, or return the result that an earlier attempt has stored.
+        """Call a function and store its result, so that later attempts of the task can skip the call.
 
-        A crash between the call and the storing runs the step again. In a direct call of the task nothing is stored.
+        If an earlier attempt has already completed this step, its stored result is returned and `fn` is not called.
+        In this example, a failure to send the receipt does not charge the card again::
+
+            payment = await ctx.step("charge", charge_card, order)
+            await ctx.step("receipt", send_receipt, payment)
+
+        A step can still run twice if the worker crashes after calling `fn` but before storing the result. Nothing is
+        stored when the task function is called directly.
 
         Args:
-            name: identifies the step within its task; at most 200 characters.
-            fn: an `async` function, or a plain one, which runs in a thread.
-            args: its arguments.
-            kwargs: the same, by name.
+            name: A name of up to 200 characters that is unique within the task.
+            fn: The function to call. A synchronous function runs in a thread.
+            *args: Positional arguments for `fn`.
+            **kwargs: Keyword arguments for `fn`.
 
         Returns:
-            The stored JSON, decoded by the return annotation of `fn`. A `submit` method returns its handle.
+            The step's result, decoded from JSON according to the return annotation of `fn`. If `fn` is a `submit`
+            method, the result is the handle of the submitted task.
 
         Raises:
-            TaskDefinitionError: the name is invalid or used twice, or the task runs in a worker process.
-            TaskResultError: the result has no JSON form, is too large, or does not fit the annotation.
-            StoreError: the store refuses, or was unavailable for a minute.
+            TaskDefinitionError: The name is invalid or already in use, or the task runs in a worker process.
+            TaskResultError: The result cannot be encoded as JSON, is too large, or does not match the annotation.
+            StoreError: The store rejected the request or was unavailable for a minute.
         """
         return await self._step(name, fn, args, kwargs).run()
 
     def blocking_step(self, name: str, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Do the same as `step` in a task that is a plain function. `fn` runs in the task's thread."""
+        """Run a step from a synchronous task. This is the blocking equivalent of `step`.
+
+        Args:
+            name: A name of up to 200 characters that is unique within the task.
+            fn: The synchronous function to call. It runs in the task's thread.
+            *args: Positional arguments for `fn`.
+            **kwargs: Keyword arguments for `fn`.
+
+        Returns:
+            The step's result, decoded from JSON according to the return annotation of `fn`.
+
+        Raises:
+            TaskDefinitionError: The name is invalid or already in use, `fn` or the task is `async`, or the task runs
+                in a worker process.
+            TaskResultError: The result cannot be encoded as JSON, is too large, or does not match the annotation.
+            StoreError: The store rejected the request or was unavailable for a minute.
+        """
         return self._step(name, fn, args, kwargs).run_blocking()
 
     def _step(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step:
-        from fogactors.tasks.steps import Step  # here, so that worker processes start without anyio
+        from fogactors.tasks.steps import Step  # Imported lazily so that worker processes start without anyio.
 
         if not callable(fn):
             raise TaskDefinitionError(f"step {name!r}: pass the function and its arguments: ctx.step(name, fn, a, b)")
@@ -161,14 +204,22 @@ class Context(ProgressReporter):
 
     @classmethod
     def of(cls, about: AttemptInfo, name: str) -> Context:
-        """Return the context of one attempt, and make its progress available to `progress_of`."""
+        """Create the context of one attempt and register it for status queries. Workers use this method internally.
+
+        Args:
+            about: The details of the attempt.
+            name: The name of the task, which is also used for its logger.
+
+        Returns:
+            The new context.
+        """
         context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due)
         keep(about.id, context)
         return context
 
 
 _running: Final[WeakValueDictionary[str, ProgressReporter]] = WeakValueDictionary()
-"""The running tasks by id. An entry disappears when the task's function has released its context."""
+"""The running tasks, by ID. An entry is removed when the task function drops its last reference to the context."""
 
 
 def keep(task_id: str, reporting: ProgressReporter) -> None:
@@ -177,6 +228,6 @@ def keep(task_id: str, reporting: ProgressReporter) -> None:
 
 
 def progress_of(task_id: str) -> tuple[float | None, str]:
-    """Return the progress and the note of a task that runs in this process; `(None, "")` if it has reported none."""
+    """Return the progress and note of a task running in this process, or `(None, "")` if it has reported none."""
     reporting = _running.get(task_id)
     return (None, "") if reporting is None else (reporting.progress_value, reporting.note)

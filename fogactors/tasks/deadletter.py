@@ -1,7 +1,8 @@
 """Creating, publishing, indexing and replaying dead letters.
 
-A dead letter names its queue, so a replay needs no target. A task is published to its exchange. Any other message goes
-to the delay queues, which forward it through the default exchange, so that no further permission is needed.
+A dead letter records its original queue, so a replay needs no destination. A task is republished to its exchange. Any
+other message goes to the delay queues, which forward it through the default exchange. This avoids the need for
+additional permissions.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ DEAD_LETTER_TYPE: Final = "dead_letter"
 """The AMQP `type` of a `DeadLetter`. Messages that the broker dead-letters keep their own type."""
 
 UPDATE_TYPE: Final = "dead_letter_fate"
-"""The AMQP `type` of a `DeadLetterUpdate`, which follows its letter in the stream."""
+"""The AMQP `type` of a `DeadLetterUpdate`, which appears after its dead letter in the stream."""
 
 DEAD_LETTER_KEY: Final = "task.failed"
 
 DIED: Final = "its worker died every time it was delivered"
 
-OVERDUE: Final = "its time was over before a worker took it"
+OVERDUE: Final = "the deadline passed before a worker received the task"
 
 _FINAL_STATE: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lost": "worker_lost"}
 
@@ -52,26 +53,26 @@ _FINAL_STATE: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lo
 _TASK: Final = "task"
 _TASK_QUEUES: Final = "tasks."
 ERROR_LIMIT: Final = 300
-"""Characters of an error in the index. The letter has the full text."""
+"""The maximum length of an error in the index, in characters. The dead letter itself keeps the full text."""
 
 
 async def publish_dead_letter(bus: Bus, exchange: str, dead_letter: DeadLetter, *, timeout: float) -> None:
     """Publish a dead letter to `dlx`, or to the stream. Raises `BusError`.
 
-    A message of another client may be too large to be published again. Then the letter is published without its body,
-    because every further try would fail, too.
+    A message from another client may be too large to republish. Retrying would never succeed, so in that case the
+    dead letter is published without the message body.
     """
     try:
         await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(dead_letter), timeout=timeout)
     except MessageTooLarge:
         error = dead_letter.error or ErrorInfo(type=MessageTooLarge.__name__)
-        text = f"{error.message} (its body of {len(dead_letter.body)} bytes was too large to be kept)".lstrip()
+        text = f"{error.message} (the body of {len(dead_letter.body)} bytes was too large to keep)".lstrip()
         bare = replace(dead_letter, body=b"", error=ErrorInfo(type=error.type, message=text))
         await bus.publish(exchange, DEAD_LETTER_KEY, _as_message(bare), timeout=timeout)
 
 
 async def publish_update(bus: Bus, update: DeadLetterUpdate, *, timeout: float) -> None:
-    """Publish the fate of a dead letter to the stream. Raises `BusError`."""
+    """Publish a dead letter's change of state to the stream. Raises `BusError`."""
     await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(update), type=UPDATE_TYPE), timeout=timeout)
 
 
@@ -82,7 +83,7 @@ def _as_message(dead_letter: DeadLetter) -> Message:
 def from_task(
     task: TaskMessage, delivery: Delivery, reason: Reason, error: ErrorInfo, *, attempts: int, at: datetime
 ) -> DeadLetter:
-    """Return the dead letter of a task that an executor gives up. `attempts`: how often it ran."""
+    """Return the dead letter for a task that has failed permanently after running `attempts` times."""
     return DeadLetter(
         id=task.id,
         reason=reason,
@@ -110,14 +111,15 @@ def try_decode_task(message: Delivery | DeadLetter) -> TaskMessage | None:
 
 
 def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -> DeadLetter:
-    """Return the dead letter of a message in `dlq`: a published letter, or a message that the broker dead-lettered.
+    """Return the dead letter for a message in `dlq`.
 
-    A message that is delivered again gives a letter with the same id, so a crash of the reader leaves no second one.
+    The message is either a published `DeadLetter` or a message that the broker dead-lettered. A redelivery produces the
+    same dead letter ID, so a consumer crash does not create a duplicate.
 
     Args:
-        delivery: the message.
-        at: the time of day, for a new letter.
-        worker: the name of the reader, for a new letter.
+        delivery: The message from `dlq`.
+        at: The current time, used if a new dead letter is created.
+        worker: The name of the consumer, used if a new dead letter is created.
     """
     if delivery.type == DEAD_LETTER_TYPE:
         try:
@@ -137,8 +139,8 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
             )
         case detail:
             reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
-    # From the reason, not from the broker's count: whether a dead letter carries that depends on the version, and in
-    # `dlq` it goes on with each crash of a reaper.
+    # Derive the number of runs from the reason instead of the broker's delivery count. Only some broker versions
+    # include that count in a dead letter, and it keeps increasing in `dlq` each time a reaper crashes.
     runs = {"delivery_limit": TASK_DELIVERY_LIMIT + 1, "rejected": 1}.get(death.reason if death else "", 0)
     dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
     dead_letter.origin = death.queue if death else task.origin
@@ -147,7 +149,7 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
 
 
 def result_of(dead_letter: DeadLetter) -> TaskResult | None:
-    """Return the result that a dead letter means for its task; `None` if the message was no task."""
+    """Return the task result that corresponds to a dead letter, or `None` if the message was not a task."""
     if dead_letter.task_id is None:
         return None
     return TaskResult(
@@ -176,9 +178,9 @@ def unreadable(delivery: Delivery, expected: type[Struct], at: datetime, worker:
 
 
 def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | None = None) -> DeadLetter:
-    """Return the dead letter of a message that made its consumer raise an unexpected error.
+    """Return the dead letter for a message that caused an unexpected error in its consumer.
 
-    The letter has the fields of the task, if the message is one and the fields are valid.
+    If the message is a task with valid fields, the dead letter includes those fields.
     """
     info = error_info(error)
     try:
@@ -187,7 +189,7 @@ def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | 
         dead_letter.worker = worker
         encode(dead_letter)
         return dead_letter
-    except Exception:  # it is no task, or its fields caused the error
+    except Exception:  # The message is not a task, or its fields caused the error.
         return _from_bytes(delivery, "rejected", info, at, worker)
 
 
@@ -209,7 +211,7 @@ def _from_bytes(delivery: Delivery, reason: Reason, error: ErrorInfo, at: dateti
 def _origin(delivery: Delivery) -> str | None:
     """Return the queue that a message was published to.
 
-    Only in `dlq` its history names that queue. Elsewhere the history may come from a delay queue.
+    The death history identifies that queue only for messages in `dlq`. Elsewhere, it may refer to a delay queue.
     """
     if delivery.queue != DLQ:
         return delivery.queue
@@ -218,12 +220,12 @@ def _origin(delivery: Delivery) -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DlqPolicy:
-    """The automatic treatment of dead letters with one reason.
+    """The policy for automatically replaying and purging the dead letters that have a given reason.
 
     Attributes:
-        replay_after_s: seconds after which a task is replayed; 0: never.
-        max_replays: how often a task is replayed at most.
-        retention_s: seconds after which a letter is purged; 0: it stays as long as the stream keeps it.
+        replay_after_s: Seconds before a task is replayed, or 0 to disable automatic replays.
+        max_replays: The maximum number of times that a task is replayed.
+        retention_s: Seconds before a dead letter is purged, or 0 to keep it for as long as the stream does.
     """
 
     replay_after_s: Delay = 0.0
@@ -242,7 +244,7 @@ _KEEP: Final = DlqPolicy()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DlqConfig:
-    """The keys of `[dlq]`: the stream's retention in whole seconds, and a policy for each reason."""
+    """The `[dlq]` settings: the stream's retention in whole seconds, and a policy for each reason."""
 
     retention_s: Annotated[int, Meta(ge=1, le=int(YEAR_S))] = DLQ_RETENTION_S
     failed: DlqPolicy = _KEEP
@@ -266,7 +268,7 @@ class DlqConfig:
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A message to publish, and where."""
+    """A message to republish, with its exchange and routing key."""
 
     exchange: str
     key: str
@@ -274,32 +276,32 @@ class Replay:
 
     @property
     def is_task(self) -> bool:
-        """Return whether it is a task, whose generation shows that it is a replay."""
+        """Whether the message is a task. Only tasks have a generation that identifies them as replays."""
         return self.message.type == _TASK
 
 
 def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, now: datetime | None = None) -> Replay:
     """Return the message that replays a dead letter, as the next generation of its task.
 
-    The task gets all its attempts again, and no deadline. Its other fields stay, also those of a newer version. A
-    message that is no task is published unchanged.
+    The task's attempt count is reset and its deadline is removed. All other fields are preserved, including any that a
+    newer version added. A message that is not a task is published unchanged.
 
     Args:
-        dead_letter: the dead letter.
-        not_before: the earliest start. A message that is no task waits for one delay only, because it cannot carry its
-            start time.
-        now: the time of day, to choose the delay. Without it the shortest delay is used, and the executor delays the
-            task again.
+        dead_letter: The dead letter to replay.
+        not_before: The earliest start time. A message that is not a task cannot carry a start time, so it passes
+            through only one delay queue.
+        now: The current time, used to choose a delay queue. If omitted, the shortest delay is used and the executor
+            delays the task again.
 
     Raises:
-        FogError: the letter has no body, or its queue is not known.
+        FogError: The dead letter has no body, or its original queue is unknown.
     """
     if not dead_letter.body:
-        raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: it holds no body")
+        raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: it has no body")
     task = try_decode_task(dead_letter)
     origin = dead_letter.origin or (task.origin if task is not None else None)
     if not origin:
-        raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: the queue that it came from is not known")
+        raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: its original queue is not known")
     body = dead_letter.body
     rest_s = (not_before - now).total_seconds() if not_before is not None and now is not None else 0.0
     if task is not None:
@@ -308,7 +310,7 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "attempt": 1,
             "crashes": 0,
             "unknown_s": 0,
-            "hops": task.hops + 1,  # so that the executor checks for a result
+            "hops": task.hops + 1,  # This makes the executor check for an existing result.
             "deadline": None,
             "not_before": not_before,
             "wait_s": rest_s or None,
@@ -322,13 +324,13 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     )
     if task is not None and not_before is None and origin.startswith(_TASK_QUEUES):
         return Replay(TASKS, origin.removeprefix(_TASK_QUEUES), message)
-    # Only tasks of a user's own queue have a level. Such a queue has its own delay queue.
+    # Only tasks in a user-defined queue have a level, and each such queue has a dedicated delay queue.
     key = work_delay_queue(origin) if task is not None and task.level is not None else due_queue(origin)
     return Replay(retry_exchange(step_for(rest_s, RETRY_STEPS_S)), key, message)
 
 
 def entry_of(dead_letter: DeadLetter, offset: int) -> DeadLetterEntry:
-    """Return the index entry of the letter at `offset` in the stream."""
+    """Return the index entry for the dead letter at `offset` in the stream."""
     return DeadLetterEntry(
         id=dead_letter.id,
         offset=offset,

@@ -1,4 +1,4 @@
-"""The log events of tasks. `at` is the time of day in UTC.
+"""Log events emitted for tasks. In every event, `at` is the time in UTC.
 
 `fogactors.tasks.event_log` describes `level` and `logger`.
 """
@@ -15,7 +15,7 @@ from fogactors.messages import Priority, Reason, TaskState
 
 
 class WorkerEvent(Struct, frozen=True, kw_only=True):
-    """An event of a worker. `worker` is its name, such as `node-1/light`."""
+    """An event emitted by a worker. `worker` is the worker's name, such as `node-1/light`."""
 
     at: datetime
     worker: str
@@ -24,7 +24,7 @@ class WorkerEvent(Struct, frozen=True, kw_only=True):
 
 
 class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
-    """An event of one task. `queue_tier` is the tier of its queue, which may be smaller than that of the executor."""
+    """An event about one task. `queue_tier` is the tier of the task's queue, and may be smaller than the executor's."""
 
     task_id: str
     name: str
@@ -35,7 +35,7 @@ class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
 
 
 class TaskStarted(TaskEvent, frozen=True, kw_only=True):
-    """An attempt has started. `wait_s`: seconds since the task was created, or since it was allowed to start."""
+    """An attempt has started, `wait_s` seconds after the task was created or became eligible to start."""
 
     wait_s: float
 
@@ -43,7 +43,7 @@ class TaskStarted(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskFinished(TaskEvent, frozen=True, kw_only=True):
-    """The task has ended, and its result is stored. `run_s`: seconds of the last attempt."""
+    """The task has finished and its result is stored. `run_s` is the duration of the last attempt, in seconds."""
 
     state: TaskState
     run_s: float
@@ -52,9 +52,9 @@ class TaskFinished(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskRetried(TaskEvent, frozen=True, kw_only=True):
-    """An attempt failed, and another one follows in `delay_s` seconds.
+    """An attempt failed, and the task will be retried in `delay_s` seconds.
 
-    Only the event of the first attempt has a `traceback`, because the others mostly repeat it.
+    Only the first attempt's event has a `traceback`, because later ones usually repeat it.
     """
 
     error: str
@@ -65,23 +65,26 @@ class TaskRetried(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
-    """The task was handed back to its queue. No attempt is counted."""
+    """The task was requeued. This does not count as an attempt."""
 
     reason: str
 
 
 class DuplicateResult(TaskEvent, frozen=True, kw_only=True):
-    """The task was delivered again after it had ended, or after another delivery had come as far. Its result stays."""
+    """A duplicate delivery was ignored, because the task had finished or another delivery had reached the same point.
+
+    The stored result is unchanged.
+    """
 
 
 class ThreadAbandoned(TaskEvent, frozen=True, kw_only=True):
-    """The task exceeded its time limit in a thread. The thread cannot be killed, and keeps its share until it ends."""
+    """The task exceeded its time limit in a thread, which cannot be killed and holds its slot until it exits."""
 
     level = "warning"
 
 
 class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
-    """The worker process crashed while it ran the task. The broker will deliver the task again."""
+    """The worker process crashed while running the task. The broker will redeliver the task."""
 
     error: str
 
@@ -89,10 +92,10 @@ class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
-    """The task runs alone, because it may have crashed its workers.
+    """The task is running in isolation, because it may have crashed previous workers.
 
-    The executor hands back all waiting tasks, and accepts none until this one has ended. `crashes`: how many workers
-    crashed while they had the task.
+    The executor requeues all waiting tasks and accepts no new ones until this task finishes. `crashes` is the number
+    of workers that crashed while holding the task.
     """
 
     crashes: int
@@ -101,9 +104,10 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
 
 
 class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
-    """This executor does not know the task's name or signature, and offers it to others for up to `timeout_s` seconds.
+    """The executor does not recognize the task's name or signature, and leaves the task for other executors.
 
-    Emitted once for each name. `mismatch` describes the arguments that do not match; it is empty for an unknown name.
+    The task waits up to `timeout_s` seconds for one of them. The event is emitted once per task name. `mismatch`
+    describes the arguments that do not match, and is empty if the name is unknown.
     """
 
     timeout_s: float
@@ -120,7 +124,10 @@ class TaskRejected(TaskEvent, frozen=True, kw_only=True):
 
 
 class PermitLost(TaskEvent, frozen=True, kw_only=True):
-    """The task's permit under `at_once` could not be renewed. It is stopped, unless it `still_running` in a thread."""
+    """The task's `at_once` permit could not be renewed, so the task is being stopped.
+
+    `still_running` is true if the task runs in a thread, which cannot be stopped.
+    """
 
     still_running: bool
 
@@ -128,7 +135,7 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
 
 
 class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store gives no permits, so tasks with a limit wait. Emitted once for each outage."""
+    """The store cannot issue permits, so tasks that have a limit must wait. Emitted once per outage."""
 
     error: str
 
@@ -136,9 +143,9 @@ class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
 
 class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
-    """A consumer gets no deliveries although `ready` messages wait in its queue. The executor subscribes again.
+    """A consumer is receiving no deliveries although its queue has `ready` messages. The executor resubscribes.
 
-    `silent_s`: seconds since its last delivery, or since its queue was last empty.
+    `silent_s` is the number of seconds since the last delivery, or since the queue was last empty.
     """
 
     queue: str
@@ -149,7 +156,7 @@ class ConsumerStalled(WorkerEvent, frozen=True, kw_only=True):
 
 
 class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """An executor cannot subscribe to one of its queues, and keeps trying. Emitted once."""
+    """An executor cannot subscribe to one of its queues and will keep retrying. Emitted once."""
 
     queue_tier: str
     priority: Priority
@@ -159,7 +166,7 @@ class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
 
 class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
-    """A flow could not be advanced, because of the broker or the store. The reaper tries again."""
+    """A broker or store error prevented a flow from advancing. The reaper will retry."""
 
     flow_id: str
     error: str
@@ -168,7 +175,7 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
 
 
 class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store is unavailable, so results go to `results.pending`. `unrecorded` is their total so far."""
+    """The store is unavailable, so results go to `results.pending`. `unrecorded` counts the results sent so far."""
 
     unrecorded: int = 0
     error: str
@@ -197,7 +204,7 @@ class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
 
 
 class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
-    """The reaper has stored a dead letter, of a task or of any other message."""
+    """The reaper has stored a dead letter for a task or another message."""
 
     dead_letter_id: str
     reason: Reason
@@ -206,7 +213,7 @@ class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
 
 
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
-    """A policy has replayed a dead letter's task as this `generation`. It starts in `delay_s` seconds."""
+    """A policy has replayed a dead-lettered task as a new `generation`, which starts in `delay_s` seconds."""
 
     task_id: str
     name: str

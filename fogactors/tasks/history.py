@@ -1,7 +1,7 @@
-"""The history of tasks: a record for each change of state, written to the store in chunks.
+"""Task history: one record per state change, written to the store in chunks.
 
-No task waits for its records. They are written twice a second, so a process that is killed loses its last ones. Results
-and dead letters do not depend on them.
+Tasks never wait for their records to be written. Records are flushed twice a second, so a process that is killed loses
+its most recent ones. Results and dead letters do not depend on the history.
 """
 
 from __future__ import annotations
@@ -26,33 +26,36 @@ from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0
-"""The deadline for the last records of a process."""
+"""The timeout in seconds for writing the remaining records at shutdown."""
 JSON_BYTES: Final = 4096
-"""Bytes that a record keeps of a task's arguments, and of its result."""
+"""The maximum number of bytes that a record keeps of a task's arguments, and likewise of its result."""
 CHUNK_RECORDS: Final = 1000
 UNWRITTEN_BYTES: Final = 8 << 20
-"""Bytes of records that wait for an unavailable store. Older ones are dropped."""
+"""The maximum number of bytes to buffer while the store is unavailable. The oldest records are dropped first."""
 
 State = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskState]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryConfig:
-    """The keys of `[history]`: how many seconds and MiB the store keeps. With 0 seconds there is no history."""
+    """The `[history]` settings: the retention in seconds (0 disables the history) and the size limit in MiB."""
 
     retention_s: Delay = KEEP_S
     max_mb: Positive = MAX_MB
 
 
 class Record(Struct, array_like=True, gc=False):
-    """A task has entered a state. In a chunk it is an array, so a new field goes to the end and has a default.
+    """A record of a task entering a state.
+
+    Records are encoded as arrays, so a new field must be added at the end and have a default.
 
     Attributes:
-        args, value: the beginning of the JSON of its arguments and of its result.
-        due: the earliest start of this attempt, if it was delayed.
-        parent: the id of the task, event or call that submitted it.
-        worker: the executor, as `node/tier`; empty from a submitter.
-        started: when this attempt started; `None`: it did not.
+        args: The task's arguments as JSON, truncated to `JSON_BYTES`.
+        value: The task's result as JSON, truncated to `JSON_BYTES`.
+        due: The earliest start time of this attempt, if it was delayed.
+        parent: The ID of the task, event or call that submitted the task.
+        worker: The executor, as `node/tier`. It is empty in records written by a submitter.
+        started: When this attempt started, or `None` if it did not start.
     """
 
     id: Text
@@ -78,7 +81,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[Record]).decode
 
 
 def records_of(chunk: bytes) -> list[Record]:
-    """Return the records of a chunk; none if it cannot be read."""
+    """Return the records in a chunk, or an empty list if the chunk cannot be decoded."""
     try:
         return _decode(chunk)
     except BAD_VALUE:
@@ -86,7 +89,7 @@ def records_of(chunk: bytes) -> list[Record]:
 
 
 class HistoryWriter:
-    """The records of one executor, submitter or reaper on their way to the store."""
+    """A buffer that writes the history records of one executor, submitter or reaper to the store."""
 
     def __init__(self, store: Store, worker: str = "") -> None:
         self._store = store
@@ -104,8 +107,8 @@ class HistoryWriter:
         value: Raw | None = None,
         error: ErrorInfo | None = None,
     ) -> None:
-        """Note that a task has entered a state. `Record` describes the arguments."""
-        # Not `bytes(...)[:JSON_BYTES]`, which takes twice as long.
+        """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
+        # This is twice as fast as `bytes(...)[:JSON_BYTES]`.
         args, result = b"" + task.args, b"" if value is None else b"" + value
         self._records.append(
             Record(
@@ -131,25 +134,25 @@ class HistoryWriter:
             self._seal()
 
     async def run(self) -> None:
-        """Write records until this is cancelled."""
+        """Write records periodically until cancelled."""
         while True:
             await anyio.sleep(WRITE_EVERY_S)
-            with suppress(StoreError):  # the records wait, and the executor reports an unavailable store
+            with suppress(StoreError):  # The records stay buffered, and the executor reports the outage.
                 await self.write()
 
     async def close(self) -> None:
-        """Write the last records, if the store takes them within a second."""
+        """Write the remaining records, waiting at most one second for the store."""
         with anyio.move_on_after(CLOSE_S, shield=True), suppress(StoreError):
             await self.write()
 
     async def write(self) -> None:
-        """Write all records. Raises `StoreError`, and keeps the unwritten ones then."""
+        """Write all buffered records. If this raises `StoreError`, the unwritten records stay in the buffer."""
         if self._records:
             self._seal()
         while self._chunks:
             chunk = self._chunks[0]
             await self._store.history.append(chunk)
-            if self._chunks and self._chunks[0] is chunk:  # otherwise it was dropped or written meanwhile
+            if self._chunks and self._chunks[0] is chunk:  # It may have been dropped or written during the await.
                 self._chunks.popleft()
 
     def _seal(self) -> None:
@@ -161,7 +164,7 @@ class HistoryWriter:
 
 
 def _chunks_of(records: list[Record]) -> list[bytes]:
-    """Encode records as chunks that are small enough, without a record that cannot be encoded."""
+    """Encode records as chunks of at most `CHUNK_BYTES`, skipping any record that cannot be encoded."""
     with suppress(*BAD_VALUE):
         if len(chunk := _encode(records)) <= CHUNK_BYTES:
             return [chunk]

@@ -1,6 +1,6 @@
 """Formatters and a filter for the `logging` module, and the CLI's default logging configuration.
 
-Worker processes import this module when they start, so it imports little.
+Worker processes import this module at startup, so keep its imports to a minimum.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from fogactors.tasks.tracing import causation_id, correlation_id, trace_id, trac
 from fogactors.text import printable, printable_json
 
 _CHATTY: Final = ("asyncio", "redis")
-"""Libraries whose messages below WARNING do not help an application."""
+"""Libraries whose messages below WARNING are not useful to applications."""
 
 
 class LogStyle(Struct, frozen=True, array_like=True):
-    """How a worker writes its log.
+    """The log level and format of a worker.
 
     Attributes:
-        level: the least important messages that are written: `debug`, `info`, `warning` or `error`.
-        json: whether lines are JSON instead of text.
-        common: fields of every line, such as `node` and `role`.
+        level: The minimum level to log: `debug`, `info`, `warning` or `error`.
+        json: Whether to write JSON lines instead of text.
+        common: The fields that are the same on every line, such as `node` and `role`.
     """
 
     level: str
@@ -35,10 +35,16 @@ class LogStyle(Struct, frozen=True, array_like=True):
 
 
 def add_ids(record: logging.LogRecord) -> bool:
-    """Add the ids of the current task to a log record. A filter for log handlers.
+    """Add the IDs of the current task to a log record. Use this function as a filter on a log handler.
 
-    It sets `message_id`, the id of the task, event or call that is handled, `correlation_id` and `trace_id`.
-    They are empty outside of any handler or trace.
+    It sets the attributes `message_id`, `correlation_id` and `trace_id`. `message_id` identifies the task, event or
+    call that is being handled. The attributes are empty outside a handler or trace.
+
+    Args:
+        record: The log record to update.
+
+    Returns:
+        Always `True`, so that no record is filtered out.
     """
     current = {"message_id": causation_id(), "correlation_id": correlation_id()}
     current["trace_id"] = trace_id(traceparent()) or getattr(record, "trace_id", "")  # Applications use this name too.
@@ -144,19 +150,19 @@ _RECORD: Final = "LogRecord"
 
 _OWN: Final = ("asctime", "event", "level", "logger", "message", "traceback", "ts")
 _NO_EXTRA: Final = {*vars(logging.makeLogRecord({})), *_OWN}
-"""Attributes of a record that are no `extra` values, or that would replace a line's own fields."""
+"""Record attributes that are not `extra` values, or that would overwrite a line's standard fields."""
 
 
 def _plain(value: object) -> object:
-    """Return a value that JSON can hold."""
+    """Convert a value to one that can be encoded as JSON."""
     if value is None or isinstance(value, (bool, int, float)):
         return value
-    return str(value).encode("utf-8", "backslashreplace").decode()  # file names may hold lone surrogates
+    return str(value).encode("utf-8", "backslashreplace").decode()  # File names may contain lone surrogates.
 
 
 def _quoted(value: object) -> str:
     text = printable(str(value).replace("\n", " "))
     if text and " " not in text and '"' not in text:
         return text
-    quoted = text.replace('"', '\\"')  # otherwise a value could contain forged fields
+    quoted = text.replace('"', '\\"')  # Escape quotes so that a value cannot forge fields.
     return f'"{quoted}"'

@@ -1,4 +1,4 @@
-"""The requests to a running executor: `await ref.ask(Pause())`."""
+"""Requests that can be sent to a running executor, as in `await ref.ask(Pause())`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ class HeldTaskStatus(Struct, kw_only=True, frozen=True):
     """The state of a task that an executor holds.
 
     Attributes:
-        since: when this attempt started, or when the task was delivered.
-        mode: where the task runs. A cancel cannot stop a thread.
-        worker: the executor, as `node/tier`.
-        progress: the last progress that the task reported, from 0 to 1.
-        note: the same in words.
+        since: When this attempt started, or when the task was delivered if it is still waiting.
+        mode: Where the task runs. Cancellation cannot stop a task in a thread.
+        worker: The executor, as `node/tier`.
+        progress: The most recent progress that the task reported, from 0 to 1.
+        note: The description that the task reported with its progress.
     """
 
     state: Literal["running", "waiting"]
@@ -41,30 +41,31 @@ class Inspect(Struct, frozen=True):
 
 
 class Pause(Struct, frozen=True):
-    """A request to accept no more tasks. Waiting tasks are handed back, running ones finish.
+    """A request to stop accepting tasks. Waiting tasks are requeued, and running tasks are allowed to finish.
 
-    The pause lasts until `Resume` or until the process ends. It survives a lost connection and a crash of the executor.
+    The pause lasts until a `Resume` request or until the process exits. It survives lost connections and executor
+    restarts.
     """
 
 
 class Resume(Struct, frozen=True):
-    """A request to end a pause."""
+    """A request to start accepting tasks again after a `Pause`."""
 
 
 class Refresh(Struct, frozen=True):
-    """A request to load the cancelled tasks and the paused queues from the store again."""
+    """A request to reload the cancelled tasks and paused queues from the store."""
 
 
 class GetStatus(Struct, frozen=True):
-    """A request for the `HeldTaskStatus` of a task. The answer is `None` if this executor does not hold it."""
+    """A request for the `HeldTaskStatus` of a task. The reply is `None` if this executor does not hold the task."""
 
     task_id: str
 
 
 class Cancel(Struct, frozen=True):
-    """A request to end a task as `cancelled` if this executor holds it, and not to run it if it is delivered later.
+    """A request to cancel a task if this executor holds it, and to skip the task if it is delivered later.
 
-    The answer is that of `GetStatus`. A thread cannot be stopped and may run on.
+    The reply is the same as for `GetStatus`. A task in a thread cannot be stopped and may keep running.
     """
 
     task_id: str
@@ -72,7 +73,7 @@ class Cancel(Struct, frozen=True):
 
 @dataclass(slots=True)
 class PauseState:
-    """The pause of an executor, and the paused queues. Its restarts share this object, so that both survive them."""
+    """Whether an executor is paused, and which queues are paused. This object is reused when the executor restarts."""
 
     paused: bool = False
     queues: frozenset[str] = frozenset()

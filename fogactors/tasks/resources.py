@@ -1,6 +1,6 @@
-"""Resources that a worker opens once and all its tasks share, such as a pool of database connections.
+"""Resources that a worker opens once and shares among its tasks, such as a database connection pool.
 
-Worker processes import this module together with the tasks. So everything that needs an event loop is imported late.
+Worker processes import this module along with the tasks, so anything that needs an event loop is imported lazily.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 MIN_RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 30.0
-"""The shortest and the longest wait between two tries to open a resource."""
+"""The minimum and maximum delay between attempts to open a resource, in seconds."""
 CLOSE_S: Final = 10.0
 """The deadline for closing all resources."""
 
@@ -33,13 +33,13 @@ _log: Final = logging.getLogger("fogactors.resources")
 
 
 class Resource(Generic[T]):
-    """A resource of a service, made by `@service.resource` from a generator that yields it once.
+    """A resource of a service. `@service.resource` creates it from a generator function that yields one value.
 
     Attributes:
-        name: the name of its function.
+        name: The name of the generator function.
 
     Raises:
-        ConfigError: the function is no generator, or takes arguments.
+        ConfigError: The function is not a generator function, or it takes arguments.
     """
 
     @overload
@@ -50,11 +50,11 @@ class Resource(Generic[T]):
         self.name = getattr(function, "__name__", repr(function))
         self._is_async = inspect.isasyncgenfunction(function)
         if not self._is_async and not inspect.isgeneratorfunction(function):
-            raise ConfigError(f"resource {self.name}: write a generator, which yields it and closes it after that")
+            raise ConfigError(f"resource {self.name}: write a generator that yields the resource and then closes it")
         if read_signature(function).parameters:
-            raise ConfigError(f"resource {self.name}: its function takes no arguments")
+            raise ConfigError(f"resource {self.name}: the function must take no arguments")
         self._function = function
-        # By event loop, because most network clients belong to one.
+        # Keep one value per event loop, because most network clients are bound to a single loop.
         self._values: WeakKeyDictionary[AbstractEventLoop, T] = WeakKeyDictionary()
 
     def __repr__(self) -> str:
@@ -68,10 +68,10 @@ class Resource(Generic[T]):
         try:
             return self._values[asyncio.get_running_loop()]
         except KeyError:
-            raise ConfigError(f"resource {self.name} is not open here: workers open it") from None
+            raise ConfigError(f"resource {self.name} is not open here; it is only available in a worker") from None
 
     async def open(self, stack: AsyncExitStack) -> None:
-        """Open the resource until the stack is closed. Raises what its function raises."""
+        """Open the resource and register its cleanup on `stack`. Exceptions from the generator propagate."""
         import asyncio
 
         loop = asyncio.get_running_loop()
@@ -82,14 +82,14 @@ class Resource(Generic[T]):
             del self._values[loop]
             try:
                 await held.__aexit__(None, None, None)
-            except Exception:  # the work is done, and the others are to be closed too
+            except Exception:  # The work has already finished, and the remaining resources must still be closed.
                 _log.exception("cannot close resource %s", self.name)
 
         stack.push_async_callback(close)
 
 
 class Use:
-    """The default value of a parameter that the worker fills with a resource."""
+    """A parameter default that the worker replaces with an open resource."""
 
     __slots__ = ("resource",)
 
@@ -97,19 +97,31 @@ class Use:
         self.resource = resource
 
     def __getattr__(self, name: str) -> Any:
-        raise AttributeError(f"{self!r} has no {name!r}: outside of a worker pass something else to the function")
+        raise AttributeError(f"{self!r} has no {name!r}; outside a worker, pass this argument explicitly")
 
     def __repr__(self) -> str:
         return f"use({self.resource.name})"
 
 
 def use(resource: Resource[T]) -> T:
-    """Request a resource, as the default of a parameter: `async def charge(order: str, pool: Pool = use(db))`.
+    """Declare that a parameter receives a resource from the worker.
 
-    Callers leave the parameter out, and it is not part of the message. A unit test passes its own value.
+    Use the return value as the parameter's default::
+
+        @shop.task
+        async def charge(order: str, pool: Pool = use(db)) -> None: ...
+
+    Callers omit the parameter, and it is not included in the message. A unit test that calls the function directly
+    passes its own value.
+
+    Args:
+        resource: A resource defined with `@service.resource`.
+
+    Returns:
+        A placeholder that the worker replaces with the open resource.
 
     Raises:
-        ConfigError: `resource` is no resource.
+        ConfigError: `resource` was not defined with `@service.resource`.
     """
     if not isinstance(resource, Resource):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ConfigError(f"use() takes a resource, not {resource!r:.80}; put @service.resource above its function")
@@ -125,12 +137,12 @@ def with_resources(uses: Mapping[str, Use]) -> dict[str, Any]:
 async def opened(
     resources: Sequence[Resource[Any]], *, retry_open: bool = False, stop: anyio.Event | None = None
 ) -> AsyncGenerator[None]:
-    """Hold resources open, in the order of their definition; close them in reverse.
+    """Open resources in the order in which they were defined, and close them in reverse order on exit.
 
     Args:
-        resources: the resources to open.
-        retry_open: whether to log a failure and try again, instead of raising it.
-        stop: ends the wait with `StoppedAtBoot`.
+        resources: The resources to open.
+        retry_open: Whether to log a failure and retry, instead of raising the error.
+        stop: If this event is set while the resources are being opened, `StoppedAtBoot` is raised.
     """
     import anyio
     from anyio.abc import TaskStatus
@@ -141,7 +153,8 @@ async def opened(
     close, closed = anyio.Event(), anyio.Event()
 
     async def hold(*, task_status: TaskStatus[None]) -> None:
-        # In an asyncio task of its own: a resource may have a cancel scope, which the same task must enter and exit.
+        # This runs in a dedicated asyncio task, because a resource may hold a cancel scope, which must be entered and
+        # exited by the same task.
         try:
             async with AsyncExitStack() as stack:
                 for resource in resources:
@@ -155,7 +168,7 @@ async def opened(
         async with move_on_when(stop.wait if stop else anyio.sleep_forever):
             await tasks.start(hold)
         if closed.is_set():
-            raise StoppedAtBoot("stopped while it waited for its resources")
+            raise StoppedAtBoot("stopped while waiting for resources to open")
         try:
             yield
         finally:
@@ -172,8 +185,8 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> No
         try:
             return await resource.open(stack)
         except Exception as error:
-            text = "cannot open resource %s: %s: %s; this worker takes no task, and tries again in %g s"
-            # Only the first traceback, because the others mostly repeat it.
+            text = "cannot open resource %s: %s: %s; this worker accepts no tasks until it opens; retrying in %g s"
+            # Log only the first traceback, because later ones usually repeat it.
             trace = error if wait_s == MIN_RETRY_S else None
             _log.warning(text, resource.name, type(error).__name__, error, wait_s, exc_info=trace)
         await anyio.sleep(wait_s)

@@ -1,8 +1,8 @@
-"""Retries: an immutable policy, as in procrastinate, and pure functions that compute the delays.
+"""An immutable retry policy, modeled on procrastinate's, and pure functions that compute retry delays.
 
-Retries and tasks for later wait in the delay queues `retry.<seconds>`. Each has a fixed time to live, because in one
-queue a short delay would wait behind a long one. A long delay is made of several of these steps, by `step_for` and
-`close_enough`.
+Retries and delayed tasks wait in the delay queues `retry.<seconds>`. Each queue has a fixed TTL, because in a shared
+queue a message with a long delay would block those with shorter ones. `step_for` and `close_enough` split a long delay
+into several passes through these queues.
 """
 
 from __future__ import annotations
@@ -23,27 +23,36 @@ if TYPE_CHECKING:
 
 
 MIN_DELAY_S: Final = 0.1
-"""The shortest retry delay. Jitter may draw 0, and a task that fails at once would then run in a tight loop."""
+"""The shortest retry delay. Jitter can produce 0, which would retry a task that fails immediately in a tight loop."""
 
 MIN_STEP_S: Final = 1.0
-"""The shortest delay queue. A task that is early by no more than this runs at once."""
+"""The TTL of the shortest delay queue. A task that is early by at most this many seconds runs immediately."""
 MAX_DELAY_S: Final = 31_536_000.0
-"""A year. `datetime` has a last date, so a longer delay must fail in the task that asks for it, not in the executor."""
+"""The longest delay, one year. Larger values are rejected early because they could overflow a `datetime`."""
 
 
 class Retry(Exception):
-    """An exception with which a task ends this attempt and asks for another one.
+    """An exception that a task raises to stop the current attempt and request a retry.
 
-    It counts as an attempt. If none is left, the task fails with this type and `reason`. It is no `FogError`, so that
-    `except FogError` in a task does not catch it.
+    For example::
+
+        if response.status_code == 429:
+            raise Retry(delay=60, reason="rate limited")
+
+    The current attempt counts toward the maximum in the retry policy. If no attempts remain, the task fails with this
+    exception type and `reason` as the message. `Retry` is not a subclass of `FogError`, so `except FogError` in a task
+    does not catch it.
 
     Args:
-        delay: seconds until the next attempt, at most a year; by default the policy decides.
-        reason: the reason, for the log.
+        delay: Seconds until the next attempt, up to one year. By default, the retry policy determines the delay.
+        reason: An explanation to include in the log.
+
+    Raises:
+        ValueError: `delay` is negative or longer than one year.
     """
 
     def __init__(self, delay: float | None = None, reason: str = "") -> None:
-        super().__init__(reason or "the task asked to be tried again")
+        super().__init__(reason or "the task requested a retry")
         if delay is not None and not 0 <= delay <= MAX_DELAY_S:
             raise ValueError(f"Retry: delay must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay!r}")
         self.delay = delay
@@ -51,9 +60,17 @@ class Retry(Exception):
 
 
 class RetryableError(Retry):
-    """An exception with which a handler reports a temporary failure. The same as `Retry`, with `reason` first.
+    """An exception that a handler raises to report a temporary failure.
 
-    It is retried as long as attempts are left, whatever errors the policy names.
+    It is equivalent to `Retry`, except that `reason` is the first argument. The handler is retried as long as attempts
+    remain, regardless of the policy's `retry_on` and `never_on`.
+
+    Args:
+        reason: An explanation to include in the log.
+        delay: Seconds until the next attempt, up to one year. By default, the retry policy determines the delay.
+
+    Raises:
+        ValueError: `delay` is negative or longer than one year.
     """
 
     def __init__(self, reason: str = "", delay: float | None = None) -> None:
@@ -61,24 +78,29 @@ class RetryableError(Retry):
 
 
 class PermanentError(Exception):
-    """An exception with which a handler reports a permanent failure. It is not retried."""
+    """An exception that a task or handler raises to fail permanently, even if attempts remain."""
 
 
 def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
-    """Return the traceback to log when another attempt follows, if any.
+    """Return the traceback to log before a retry, or `None` to log no traceback.
 
-    Only the first attempt has one, because the others mostly repeat it. A `Retry` has none, because it is no bug.
+    Only the first attempt's traceback is logged, because later ones usually repeat it. An explicit `Retry` is not a
+    bug, so its traceback is never logged.
     """
     asked = error.type in (Retry.__name__, RetryableError.__name__)
     return None if asked or attempt > 1 else error.traceback
 
 
 _NON_RETRYABLE: Final = (PermanentError, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask)
-# Never retried, whatever the policy says: the same message would fail in the same way.
+# These errors are never retried, regardless of the policy, because the same message would fail in the same way.
 
 
 class Skip(Exception):
-    """An exception with which a task reports that there is nothing to do. It ends as succeeded, without a value."""
+    """An exception that a task raises when it has nothing to do. The task succeeds without a return value.
+
+    Args:
+        reason: An explanation of why the task was skipped.
+    """
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason or "the task had nothing to do")
@@ -86,19 +108,28 @@ class Skip(Exception):
 
 
 class RetryPolicy(Struct, frozen=True):
-    """The rules for running a failed task again.
+    """A policy that determines whether and when a failed task is retried.
+
+    Retries use exponential backoff. The backoff starts at `first_s` and is multiplied by `factor` after each retry,
+    until it reaches `max_s`::
+
+        @task(retry=RetryPolicy(attempts=5, first_s=2, retry_on=(ConnectionError,)))
+        async def fetch(url: str) -> str: ...
+
+    The shorthand `retry=3` is equivalent to `retry=RetryPolicy(attempts=4)`.
 
     Attributes:
-        attempts: how often the task may run, the first time included.
-        first_s: the largest wait before the second attempt, in seconds.
-        factor: the growth of the largest wait with each further attempt.
-        max_s: the limit of that growth, in seconds.
-        jitter: whether to draw the wait from 0 to the largest one. Without it the wait is always the largest one.
-        retry_on: the exceptions to retry.
-        never_on: exceptions among them that are not retried.
+        attempts: The maximum number of attempts, including the first. Defaults to 1, which disables retries.
+        first_s: The backoff before the first retry, in seconds. Defaults to 1.
+        factor: The multiplier applied to the backoff after each retry. It must be at least 1, and defaults to 2.
+        max_s: The maximum backoff, in seconds, up to one year. Defaults to 300.
+        jitter: If true (the default), each delay is chosen at random between 0 and the backoff. If false, the delay
+            equals the backoff. In both cases, the delay is at least 0.1 seconds.
+        retry_on: The exception classes to retry. Defaults to `(Exception,)`.
+        never_on: The exception classes that are never retried, even if they match `retry_on`. Empty by default.
 
     Raises:
-        TaskDefinitionError: a value is invalid.
+        TaskDefinitionError: A value is invalid.
     """
 
     attempts: int = 1
@@ -125,10 +156,20 @@ class RetryPolicy(Struct, frozen=True):
                 raise TaskDefinitionError(f"RetryPolicy: {field} must be a tuple of exception classes")
 
     def retries(self, error: BaseException) -> bool:
-        """Return whether this kind of failure is retried, regardless of how many attempts are left."""
+        """Check whether the policy retries an exception, ignoring how many attempts remain.
+
+        `Retry` is always retryable. `PermanentError` is never retryable, and neither are errors that would recur on
+        every attempt, such as `TaskArgumentError`.
+
+        Args:
+            error: The exception that the task raised.
+
+        Returns:
+            `True` if the exception is retryable.
+        """
         if isinstance(error, Retry):
             return True
-        # The panic of a Rust extension is no `Exception`, but is treated as one.
+        # A panic in a Rust extension is not an `Exception`, but is treated as one.
         is_panic = not isinstance(error, (Exception, SystemExit, KeyboardInterrupt))
         is_meant = isinstance(error, self.retry_on) or (is_panic and Exception in self.retry_on)
         return is_meant and not isinstance(error, (*self.never_on, *_NON_RETRYABLE))
@@ -141,10 +182,10 @@ def _is_exception(kind: object) -> bool:
 def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
     """Return the seconds to wait after attempt number `attempt` (the first is 1).
 
-    It uses full jitter, after Marc Brooker's "Exponential Backoff And Jitter" (AWS, 2015). Of the variants there it
-    causes the least load when many tasks fail together, such as when their database is unavailable.
+    This is the "full jitter" algorithm from Marc Brooker's "Exponential Backoff And Jitter" (AWS, 2015). Of the
+    variants in that article, it causes the least load when many tasks fail together, as in a database outage.
     """
-    # The exponent is limited, too, because the power of a float may overflow.
+    # Cap the exponent as well, because raising a float to a large power can overflow.
     maximum = math.log(policy.max_s / policy.first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
     bound = min(policy.max_s, policy.first_s * policy.factor ** min(attempt - 1, maximum))
     return max(MIN_DELAY_S, rng.uniform(0.0, bound) if policy.jitter else bound)
@@ -153,14 +194,15 @@ def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
 def next_delay(
     policy: RetryPolicy, attempt: int, rng: Random, *, retryable: bool, requested_s: float | None = None
 ) -> float | None:
-    """Return the seconds until the next attempt, or `None` if there is none.
+    """Return the seconds until the next attempt, or `None` if the task should not be retried.
 
     Args:
-        policy: the retry policy.
-        attempt: the number of the failed attempt, from 1.
-        rng: draws the jitter.
-        retryable: the result of `policy.retries`. Only the process that ran the task has the exception.
-        requested_s: the delay that a `Retry` asked for. It replaces the policy's delay, but not its number of attempts.
+        policy: The retry policy.
+        attempt: The number of the failed attempt, starting at 1.
+        rng: The random number generator for jitter.
+        retryable: The result of `policy.retries`. It is passed in because only the process that ran the task has the
+            exception.
+        requested_s: The delay requested by a `Retry`. It overrides the policy's delay, but not its attempt limit.
     """
     if not retryable or attempt >= policy.attempts:
         return None
@@ -171,9 +213,10 @@ def next_delay(
 
 
 def step_for(rest_s: float, steps: Sequence[int]) -> int:
-    """Return the longest delay queue that is not longer than the rest, or the shortest one.
+    """Return the longest delay queue TTL that does not exceed `rest_s`, or the shortest TTL if all of them do.
 
-    A task that leaves it early waits in another one, so that it is never late. `steps`: seconds, ascending.
+    `steps` lists the TTLs in seconds, in ascending order. Rounding down keeps tasks from being late: a task that leaves
+    its delay queue early is simply delayed again.
     """
     return steps[max(0, bisect_right(steps, rest_s) - 1)]
 
@@ -181,7 +224,7 @@ def step_for(rest_s: float, steps: Sequence[int]) -> int:
 def close_enough(rest_s: float) -> bool:
     """Return whether a task that is early by `rest_s` seconds may run now.
 
-    The tolerance is fixed at one second. A tenth of the delay would save only two of the twelve republishes that a
-    delay below a day takes on average, and a task for tomorrow could run two hours early.
+    The tolerance is fixed at one second. A delay of less than a day takes twelve republishes on average. A tolerance
+    of 10% would save only two of them, and a task scheduled for tomorrow could run two hours early.
     """
     return rest_s <= MIN_STEP_S

@@ -1,7 +1,7 @@
-"""A task's place in its executor, which it releases while it waits for the result of another task.
+"""A task's slot in its executor, which the task releases while it waits for another task's result.
 
-Otherwise four tasks that each wait for another one could use all places of a tier, and none of the other four could
-start. The place is in a context variable, so that threads and asyncio tasks of a task have it, too.
+Without this, tasks that wait for other tasks could occupy every slot of a tier and deadlock, because the tasks they are
+waiting for could never start. The slot is kept in a context variable, so threads and asyncio tasks inherit it.
 """
 
 from __future__ import annotations
@@ -24,20 +24,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 current: Final[ContextVar[TaskSlot | None]] = ContextVar("fogactors place", default=None)
-"""The place of the current task; `None` outside of any task."""
+"""The slot of the current task, or `None` outside a task."""
 
 
 class TaskSlot:
-    """The place of one running task.
+    """The slot of one running task.
 
     Args:
-        held: the task.
-        leave: releases its place, or its request for one. Called in the executor's loop, as is `take`.
-        take: asks for a place. The event is set when the task has one, or has released it again.
-        loop: the executor's event loop.
+        held: The task that occupies the slot.
+        leave: Releases the task's slot, or withdraws its request for one. It is called in the executor's event loop.
+        take: Requests a slot, and returns an event that is set when the task gets one or releases it again. It is
+            called in the executor's event loop.
+        loop: The executor's event loop.
 
     Attributes:
-        is_over: whether the task has ended. Work that it has left running has no place to release.
+        is_over: Whether the task has finished. Background work that outlives the task has no slot to release.
     """
 
     __slots__ = ("_held", "_leave", "_loop", "_take", "_waits", "is_over")
@@ -57,12 +58,12 @@ class TaskSlot:
         self.is_over = False
 
     async def released_during(self, wait: Callable[[], Awaitable[T]]) -> T:
-        """Release the place while `wait` runs, and return its result. Several waits may run at the same time.
+        """Release the slot while `wait` runs, and return the result of `wait`. Several waits may run concurrently.
 
-        An error of `wait`, such as a timeout, is raised at once, without a place: the task that it waited for may still
-        use it. The task gets a place again as soon as one is free.
+        If `wait` raises an error, such as a timeout, the error propagates before the slot is reacquired, because the
+        awaited task may still be using it. The current task gets a slot again as soon as one is free.
         """
-        is_here = asyncio.get_running_loop() is self._loop  # otherwise this is a thread that uses the blocking classes
+        is_here = asyncio.get_running_loop() is self._loop  # This is false in a thread that uses the blocking API.
         call: Callable[[Callable[[], object]], object] = _call if is_here else self._loop.call_soon_threadsafe
         call(self._enter_wait)
         try:
@@ -92,15 +93,15 @@ def _call(function: Callable[[], object]) -> object:
 
 
 async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
-    """Wait for another task. A task that does so releases its place in the executor meanwhile.
+    """Wait for another task. If the caller is itself a task, release its slot during the wait.
 
     Raises:
-        TaskError: at once in a worker process, which cannot release its place.
+        TaskError: The caller is a worker process, which cannot release its slot. This is raised without waiting.
     """
     if is_worker_process():
         raise TaskError(
-            "a worker process cannot wait for a task, because both may need the same place; define the task that waits "
-            "without process=True, and start the work of a script under `if __name__ == '__main__'`"
+            "a worker process cannot wait for a task, because both may need the same slot; define the waiting task "
+            "without process=True, and put a script's top-level code under `if __name__ == '__main__'`"
         )
     slot = current.get()
     return await (wait() if slot is None else slot.released_during(wait))

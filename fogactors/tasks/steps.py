@@ -1,7 +1,7 @@
-"""Steps of a task whose results outlast the attempt: what `Context.step` does.
+"""The implementation of `Context.step`, which stores intermediate results so that later attempts can reuse them.
 
-A step is found by its name alone, as in Inngest. Nothing is replayed, so the code around steps need not be
-deterministic.
+As in Inngest, a step is identified only by its name. No history is replayed, so the code between steps does not have to
+be deterministic.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ from fogactors.timings import Timings
 T = TypeVar("T")
 
 NAME_LIMIT: Final = 200
-"""Characters of a step's name."""
+"""The maximum length of a step name, in characters."""
 RETRY_S: Final = 0.5
 
 current_store: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
-"""Set once by an executor for all its tasks, so that tasks without steps pay nothing."""
+"""The executor's step client. It is set once per executor, so tasks without steps incur no overhead."""
 
 
 class StepClient:
-    """The store, as the steps in one executor use it.
+    """The store client that the steps in one executor share.
 
     Args:
-        store: the store.
-        ttl_s: how long the steps of a task are kept after its last one.
-        max_bytes: the largest value of a step.
-        timings: internal timeouts and intervals.
+        store: The store that holds the step results.
+        ttl_s: How long a task's steps are kept after its most recent step, in seconds.
+        max_bytes: The maximum size of a step's result, in bytes.
+        timings: Internal timeouts and intervals.
 
     Attributes:
-        users: the ids of unsettled tasks that have steps.
+        users: The IDs of unsettled tasks that have steps.
     """
 
     def __init__(self, store: Store, ttl_s: float, max_bytes: int, timings: Timings) -> None:
@@ -65,18 +65,18 @@ class StepClient:
         return await _with_retry(name, self._wait_s, partial(self._store.steps.put, task_id, name, value, self._ttl_s))
 
     async def expire(self, task_id: str, ttl_s: float) -> None:
-        """Keep the steps of a task that has succeeded only for `ttl_s`."""
-        with suppress(StoreError):  # then they expire later
+        """Shorten the retention of a successful task's steps to `ttl_s` seconds."""
+        with suppress(StoreError):  # If this fails, the steps expire at their original time.
             await self._store.steps.expire(task_id, ttl_s)
 
     def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
         """Run one of the methods above in the executor's event loop, and wait for it."""
-        # Not `anyio.from_thread`, which refuses a thread after its time limit: its step must still be stored.
+        # `anyio.from_thread` would reject a thread that has exceeded its time limit, but its step must still be stored.
         return LoopCall(self._loop, method, *args).result(2 * self._wait_s)
 
 
 async def _with_retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
-    reason = "it is silent"
+    reason = "no reply"
     with anyio.move_on_after(wait_s):
         while True:
             try:
@@ -88,20 +88,20 @@ async def _with_retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]
 
 
 class Step:
-    """One call of `Context.step`, which describes the errors.
+    """One call of `Context.step`. See that method for the exceptions that can be raised.
 
     Args:
-        task_id: the task; empty in a direct call of its function, where nothing is stored.
-        taken: the names of the attempt's other steps.
-        name: the step's name.
-        call: its function, with the arguments.
+        task_id: The ID of the task. It is empty when the function is called directly, and then nothing is stored.
+        taken: The step names that this attempt has already used.
+        name: The name of the step.
+        call: The step's function, bound to its arguments.
     """
 
     def __init__(self, task_id: str, taken: set[str], name: str, call: partial[Any]) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= NAME_LIMIT or not name.isprintable():  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise TaskDefinitionError(f"a step's name must be text of 1 to {NAME_LIMIT} characters, not {name!r:.60}")
+            raise TaskDefinitionError(f"a step name must be a string of 1 to {NAME_LIMIT} characters, not {name!r:.60}")
         self._task_id = task_id
-        self._taken = taken if task_id else set[str]()  # all direct calls share the default context
+        self._taken = taken if task_id else set[str]()  # All direct calls share the default context.
         self._name = name
         self._call = call
         self._store = current_store.get() if task_id else None
@@ -136,7 +136,7 @@ class Step:
             raise
 
     def run_blocking(self) -> Any:
-        """Do the same in the thread of a task."""
+        """Run the step like `run`, but synchronously in the task's thread."""
         store = self._store
         if self._function.is_async or (store is not None and in_event_loop()):
             raise self._function.definition_error("blocking_step is for plain functions; use `await ctx.step(...)`")
@@ -150,10 +150,10 @@ class Step:
 
     @contextmanager
     def _named(self) -> Generator[None]:
-        """Take the step's name for this attempt. A step that fails frees it, so that the task may try it again."""
+        """Reserve the step's name for this attempt. A failed step releases the name so that the task can retry it."""
         if self._name in self._taken:
             raise self._function.definition_error(
-                "this task has a step of that name already; in a loop, add the item to it"
+                "this task already has a step with that name; in a loop, include the item in the name"
             )
         self._taken.add(self._name)
         try:
@@ -166,19 +166,19 @@ class Step:
         try:
             value = self._encode_result(returned)
             if self._store is not None and len(value) > self._store.max_bytes:
-                raise ValueError(f"it has {len(value)} bytes, more than {self._store.max_bytes}; return a reference")
+                limit = f"more than {self._store.max_bytes} ([store] result_inline_bytes)"
+                raise ValueError(f"it has {len(value)} bytes, {limit}; return a reference to the data instead")
         except BAD_VALUE as error:
-            raise TaskResultError(
-                f"step {self._name!r} ran, but its result cannot be stored: {reason(error)}"
-            ) from error
+            text = f"step {self._name!r} ran, but its result cannot be stored: {reason(error)}"
+            raise TaskResultError(text) from error
         return value.decode()
 
     def _decode(self, value: str) -> Any:
-        """Decode also a fresh result, so that the first attempt sees the same value as a later one."""
+        """Decode a result. New results are decoded too, so that every attempt sees the same value."""
         try:
             return self._decode_result(value.encode())
         except BAD_VALUE as error:
-            text = f"step {self._name!r}: its result is not what its annotation says: {reason(error)}"
+            text = f"step {self._name!r}: the result does not match the return annotation: {reason(error)}"
             raise TaskResultError(text) from error
 
 

@@ -1,11 +1,13 @@
-"""`@task`: a function that can be submitted.
+"""The `@task` decorator, which turns a function into a task that can be submitted to workers.
+
+For example::
 
     @task(priority="high", cpu=2.0, time_limit=30, retry=3)
     async def shrink(source: Path, width: int = 640) -> Path: ...
 
-An `async` function runs in the executor's event loop, a plain one in a thread, and one with `process=True` (or
-`cpu=True`) in a worker process. Only a worker process can be killed at a limit of time or memory. The decorated
-function can still be called directly, so a unit test needs no broker.
+An `async` function runs in the executor's event loop, and a synchronous function runs in a thread. With `process=True`
+(or `cpu=True`), the function runs in a worker process. Only a worker process can be killed when it exceeds a time or
+memory limit. The decorated function can still be called directly, so unit tests do not need a broker.
 """
 
 from __future__ import annotations
@@ -65,26 +67,26 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Mode = Literal["async", "thread", "process"]
-"""Where a task runs: in the event loop, in a thread, in a worker process."""
+"""Where a task runs: in the event loop, in a thread or in a worker process."""
 
 _NAME: Final = re.compile(r"\S+")
 _NAME_LIMIT: Final = 200
-# Bytes. The name is part of the routing key `results.failed.<task>`, which AMQP limits to 255.
+# The limit is in bytes. The name is part of the routing key `results.failed.<task>`, which AMQP limits to 255 bytes.
 
 LEASE_S: Final = 15.0
-"""How long the permit of a crashed worker stays taken by default."""
+"""The default number of seconds before a crashed worker's permit is released."""
 
 _UNITS_S: Final = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _RATE: Final = re.compile(rf"(\d{{1,9}}(?:\.\d{{1,3}})?)/([1-9]\d{{0,3}})?({'|'.join(_UNITS_S)})")
 
 
 class Limit(Struct, frozen=True):
-    """The limit of one task, across all workers.
+    """The concurrency and rate limits of one task, across all workers.
 
     Attributes:
-        at_once: how many attempts may run at the same time; 0: any number.
-        interval_s: seconds between two starts; 0: any rate.
-        per: a parameter and the fields within it. Each value there has a limit of its own.
+        at_once: The maximum number of concurrent attempts, or 0 for no limit.
+        interval_s: The minimum number of seconds between two starts, or 0 for no limit.
+        per: The path to a parameter or to one of its fields. Each distinct value is limited separately.
     """
 
     at_once: int
@@ -97,7 +99,7 @@ class Limit(Struct, frozen=True):
         at_once, rate, per = options.get("at_once"), options.get("rate"), options.get("per")
         if at_once is None and rate is None:
             if per is not None:
-                raise ValueError("per needs a limit to apply; add at_once=1 or rate='10/s'")
+                raise ValueError("per requires a limit; add at_once=1 or rate='10/s'")
             return None
         if at_once is not None and (type(at_once) is not int or at_once < 1):
             raise ValueError(f"at_once must be a whole number of at least 1, not {at_once!r}")
@@ -108,7 +110,7 @@ class Limit(Struct, frozen=True):
         return cls(at_once or 0, 0.0 if rate is None else _interval_s(rate), path)
 
     def key(self, arguments: Mapping[str, Any]) -> str:
-        """Return a hash of the value that `per` names, so that no argument gets into the store. Raises `ValueError`."""
+        """Hash the value that `per` selects, so that arguments never reach the store. Raises `ValueError`."""
         value: Any = arguments
         for name in self.per:
             try:
@@ -158,9 +160,10 @@ class SubmitOptions(_CommonOptions, total=False):
 
 
 class TaskOptions(Struct, frozen=True, kw_only=True):
-    """The settings with which a task is submitted. `TaskDef.options` changes them, and describes them.
+    """The settings with which a task is submitted. See `TaskDef.options` for a description of each.
 
-    Raises `TaskDefinitionError` for an invalid value.
+    Raises:
+        TaskDefinitionError: A value is invalid.
     """
 
     priority: Priority = "normal"
@@ -185,7 +188,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
                 raise TaskDefinitionError(f"{field} must be a number above 0, not {amount!r}")
         if (
             self.deadline_s is not None and not 0 < self.deadline_s <= MAX_DELAY_S
-        ):  # it is added to a datetime, which has a last date
+        ):  # The value is added to a datetime, which could overflow.
             raise TaskDefinitionError(
                 f"deadline_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.deadline_s!r}"
             )
@@ -194,7 +197,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
         if self.not_before is not None and self.not_before.tzinfo is None:
             raise TaskDefinitionError("not_before must have a time zone, as in datetime.now(UTC)")
         if self.not_before is not None and self.delay_s is not None:
-            raise TaskDefinitionError("not_before and delay_s say the same thing; give one of them")
+            raise TaskDefinitionError("not_before and delay_s are mutually exclusive; specify only one of them")
         if self.unique not in (None, "args"):
             raise TaskDefinitionError(f"unique must be 'args' or None, not {self.unique!r}")
         if self.unique_s is not None and not (type(self.unique_s) in (int, float) and 0 < self.unique_s <= MAX_DELAY_S):
@@ -215,7 +218,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
 
 
 class SubmitsTasks(Protocol):
-    """The method that a task or a flow needs of its service."""
+    """The service interface that tasks and flows use to submit themselves."""
 
     @overload
     async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
@@ -224,23 +227,32 @@ class SubmitsTasks(Protocol):
 
 
 class TaskDef(Generic[P, R]):
-    """A function that can be submitted as a task. Immutable: `options` returns a copy.
+    """A function that can be submitted as a task. The `@task` and `@service.task` decorators create it.
 
-    `R` is the type of its result; for an `async` function that of the awaited one.
+    Use `submit` to run the task on a worker, or call the object directly to run the function in the current process::
+
+        @shop.task(retry=3)
+        async def charge(order: str) -> int: ...
+
+        handle = await charge.submit("order-7")
+        cents = await handle.result(timeout=30)
+
+    A task is immutable, so `options` returns a copy. The type parameter `R` is the type of the result. For an `async`
+    function, that is the type of the awaited value.
 
     Attributes:
-        fn: the function.
-        name: the task's name in messages.
-        module: the module from which a worker process imports it.
-        qualname: the name of the function in its module.
-        mode: where it runs.
-        settings: its validated options.
+        fn: The undecorated function.
+        name: The name that identifies the task in messages.
+        module: The module from which a worker process imports the task.
+        qualname: The qualified name of the function within its module.
+        mode: Where the task runs: `async` (in the event loop), `thread` or `process`.
+        settings: The validated options of the task.
     """
 
     service: SubmitsTasks | None = None
     """The service to which `submit` publishes the task."""
     limit: Limit | None = None
-    """What `at_once`, `rate` and `per` say."""
+    """The limit defined by the `at_once`, `rate` and `per` options, if any."""
     _args_shape: Any = dict
     """The JSON type of well-formed arguments."""
 
@@ -254,10 +266,10 @@ class TaskDef(Generic[P, R]):
         self._contexts = tuple(function.pop_injected(Context))
         self._uses = function.pop_injected(Use)
         if self._uses and mode == "process":
-            raise function.definition_error("a worker process has no resources; open what it needs in the function")
+            raise function.definition_error("a worker process has no resources; open them inside the function instead")
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
-        # As functools.update_wrapper does, so that help() and inspect.signature() show the function.
+        # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
         self.__name__: str = getattr(self.fn, "__name__", function.name)
         self.__doc__ = self.fn.__doc__
         self.__wrapped__ = self.fn
@@ -270,7 +282,7 @@ class TaskDef(Generic[P, R]):
         return f"<task {self.name} ({self.mode})>"
 
     def key_for(self, raw: Raw) -> str | None:
-        """Return the idempotency key of a call: the given one, or that of `unique`. Raises `TaskArgumentError`."""
+        """Return a call's idempotency key, either explicit or derived from `unique`. Raises `TaskArgumentError`."""
         if self.settings.unique is None or self.settings.idempotency_key is not None:
             return self.settings.idempotency_key
         try:
@@ -279,21 +291,43 @@ class TaskDef(Generic[P, R]):
             raise TaskArgumentError(f"task {self.name}: unique='args': {reason(error)}") from error
 
     def call(self, *args: P.args, **kwargs: P.kwargs) -> TaskCall[R]:
-        """Return a call that is ready to submit, for `Service.submit_many`.
+        """Bind the task to a complete set of arguments, without submitting it.
+
+        Pass the call to `Service.submit_many`, or use it as a step of a flow::
+
+            handles = await shop.submit_many(charge.call(order) for order in orders)
+
+        Args:
+            *args: Positional arguments for the task function.
+            **kwargs: Keyword arguments for the task function.
+
+        Returns:
+            The call, which holds the task, its options and the encoded arguments.
 
         Raises:
-            TaskArgumentError: the arguments do not fit.
+            TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
         """
         raw = self.encode_args(*args, **kwargs)
         if self.limit is not None:
-            self.limit_key(raw)  # the caller should hear of a missing field, not the dead letters
+            self.limit_key(raw)  # Report a missing field to the caller now, rather than in a dead letter later.
         return TaskCall(self, raw)
 
     def partial(self, /, **kwargs: Any) -> PartialCall[R]:
-        """Return a step of a flow with some of its arguments. The result before it fills the first of the others.
+        """Bind some of the task's arguments to create a step of a flow.
+
+        When the step runs, its first unbound parameter receives the result of the previous step. Here, `resize`
+        receives the image that `fetch` returns::
+
+            chain(fetch.call(url), resize.partial(width=64))
+
+        Args:
+            **kwargs: The arguments to bind, by parameter name.
+
+        Returns:
+            A step to pass to `chain` or `gather`.
 
         Raises:
-            TaskArgumentError: the arguments do not fit.
+            TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
         """
         try:
             args = self._arguments.encode_partial(kwargs)
@@ -303,11 +337,33 @@ class TaskDef(Generic[P, R]):
 
     @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.service))
     async def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Publish a call of the task to its service, and return when the broker has confirmed it.
+        """Submit the task to run on a worker of its service.
+
+        This method waits for the broker to confirm the message, but not for the task to run. Use the handle to wait
+        for the result::
+
+            handle = await charge.submit("order-7")
+            cents = await handle.result(timeout=30)
+
+        To set a priority, a delay or an idempotency key for one submission, call `options` first.
+
+        Args:
+            *args: Positional arguments for the task function.
+            **kwargs: Keyword arguments for the task function.
+
+        Returns:
+            A handle for getting the task's result, checking its status or cancelling it.
 
         Raises:
-            TaskDefinitionError: the task belongs to no service.
-            FogError: what `Service.submit` raises.
+            TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
+            TaskDefinitionError: The task does not belong to a service, or its time limit or delay is too long.
+            NoTierFits: The requested tier does not exist, or no tier is large enough for the task.
+            BusUnavailable: The broker is unreachable or did not confirm in time. The task may still have been queued.
+                If it has an idempotency key, it is safe to submit it again.
+            QueueFull: The broker rejected the task because its queue is full or unavailable.
+            MessageTooLarge: The encoded task exceeds the message size limit.
+            StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
+            ConfigError: The service is not connected.
         """
         if self.service is None:
             raise TaskDefinitionError(
@@ -316,65 +372,76 @@ class TaskDef(Generic[P, R]):
         return await self.service.submit(self, *args, **kwargs)
 
     def restore_handle(self, task_id: str, submitter: TaskClient) -> Handle[R]:
-        """Return the handle of an earlier call of this task, for `Context.step`."""
-        from fogactors.tasks.client.handle import Handle  # Worker processes start without it.
+        """Rebuild the handle of an earlier submission from its ID. `Context.step` uses this method internally."""
+        from fogactors.tasks.client.handle import Handle  # Imported lazily so that worker processes start faster.
 
         return Handle(task_id, self, submitter, name=self.name)
 
     def options(self, **options: Unpack[SubmitOptions]) -> Self:
-        """Return a copy with other settings: `await client.submit(shrink.options(priority="high"), path)`.
+        """Return a copy of the task with different options.
 
-        Settings that are not given stay; `None` removes one.
+        The original task is not changed. Use the copy for one submission, or keep it for several::
+
+            await shrink.options(priority="high", delay_s=60).submit(path)
+
+        Options that you omit keep their current values. Pass `None` to clear an option other than `priority`.
 
         Args:
             priority: `high`, `normal` or `low`.
-            tier: the resource tier.
-            cpu: cores of one attempt.
-            memory_mb: MiB of one attempt.
-            time_limit: seconds of one attempt.
-            retry: a policy, or how many attempts may follow the first.
-            deadline_s: seconds from the submit in which the first attempt must start.
-            delay_s: seconds from the submit to the earliest start.
-            not_before: the earliest start, as a time with a time zone.
-            idempotency_key: a second submit with this key makes no second task.
-            unique: `args`: the arguments are the key, unless one is given.
-            unique_s: seconds for which the key is remembered; by default `[store] idempotency_ttl_s`.
+            tier: The name of the resource tier that runs the task.
+            cpu: The number of CPU cores to reserve for each attempt.
+            memory_mb: The memory to reserve for each attempt, in MiB. In a worker process, this is also a hard limit.
+            time_limit: The maximum duration of each attempt, in seconds.
+            retry: A `RetryPolicy`, or the maximum number of retries after the first attempt.
+            deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
+                the task expires without running.
+            delay_s: The minimum number of seconds between submission and the start of the task, up to one year.
+            not_before: The earliest start time, as a timezone-aware `datetime`. It cannot be combined with `delay_s`.
+            idempotency_key: A string of up to 200 characters that prevents duplicates. Submitting the same task with
+                the same key again returns the handle of the first submission instead of creating a new task.
+            unique: Set to `"args"` to derive the idempotency key from the arguments. An explicit `idempotency_key`
+                takes precedence.
+            unique_s: How long the idempotency key is remembered, in seconds. Defaults to `[store] idempotency_ttl_s`.
+
+        Returns:
+            A new task object with the same function and name.
 
         Raises:
-            TaskDefinitionError: a value is invalid.
+            TaskDefinitionError: An option has an invalid value.
         """
         derived = copy.copy(self)
         derived.settings = _changed(self.name, self.settings, **options)
         return derived
 
     def ready(self) -> None:
-        """Resolve the annotations of the function. Raises `TaskDefinitionError`.
+        """Resolve the function's annotations. Raises `TaskDefinitionError`.
 
-        This happens after the import of the module or at the first use, because a type may be defined below the task.
+        Resolution is deferred until the module has been imported or the task is first used, because an annotation may
+        refer to a type that is defined later in the module.
         """
         self._arguments.ready()
         self._result.ready()
 
     @property
     def parameters(self) -> Mapping[str, Parameter]:
-        """The parameters that a submitter fills, by name."""
+        """The parameters that callers supply, by name. Injected contexts and resources are excluded."""
         self._arguments.ready()
         return self._arguments.parameters
 
     @property
     def returns(self) -> Any:
-        """The type of its result."""
+        """The type of the task's result."""
         return self._result.ready()
 
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
-        """Return the arguments of a call as a JSON object, by parameter name. Raises `TaskArgumentError`."""
+        """Encode a call's arguments as a JSON object keyed by parameter name. Raises `TaskArgumentError`."""
         try:
             return self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
     def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `(args, kwargs)` for `fn`, decoded by its annotations. Raises `TaskArgumentError`."""
+        """Decode `(args, kwargs)` for `fn` according to its annotations. Raises `TaskArgumentError`."""
         try:
             return self._arguments.decode(raw)
         except ValueError as error:
@@ -394,12 +461,12 @@ class TaskDef(Generic[P, R]):
         return None
 
     def limit_key(self, raw: Raw) -> str:
-        """Return the text that calls under the same limit share; empty without `per`. Raises `TaskArgumentError`."""
+        """Return the key that groups calls under one limit, or `""` without `per`. Raises `TaskArgumentError`."""
         if self.limit is None or not self.limit.per:
             return ""
         try:
             return self.limit.key(self._arguments.by_name(raw))
-        except Exception as error:  # a property of an argument may raise any error
+        except Exception as error:  # A property of an argument may raise any exception.
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -411,7 +478,7 @@ class TaskDef(Generic[P, R]):
         return args, kwargs
 
     def fill(self, raw: Raw | bytes, about: AttemptInfo) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the same without resources. A worker process has none, and knows only the data in `about`."""
+        """Return `(args, kwargs)` like `bind`, but without resources, which a worker process does not have."""
         args, kwargs = self.decode_args(raw)
         if self._contexts:
             kwargs.update(dict.fromkeys(self._contexts, Context.of(about, self.name)))
@@ -421,19 +488,19 @@ class TaskDef(Generic[P, R]):
         """Return a result as JSON. Raises `TaskResultError` if it cannot be encoded or would change when decoded."""
         try:
             return Raw(self._result.encode_result(value))
-        except Exception as error:  # a method of the value may raise any error
+        except Exception as error:  # A method of the value may raise any exception.
             raise TaskResultError(reason(error)) from error
 
     def decode_result(self, raw: Raw | bytes) -> R:
-        """Return the result, decoded by the return annotation. Raises `WireError`."""
+        """Decode a result according to the return annotation. Raises `WireError`."""
         try:
             return cast("R", self._result.decode(raw))
         except MsgspecError as error:
-            raise WireError(f"task {self.name}: its result is not what its annotation says: {error}") from error
+            raise WireError(f"task {self.name}: the result does not match the return annotation: {error}") from error
 
 
 class TaskCall(Generic[R]):
-    """A call of a task that is not submitted yet: the task with its options, and the arguments as JSON."""
+    """A call that has not been submitted yet. It holds a task, with its options, and the JSON-encoded arguments."""
 
     __slots__ = ("args", "task")
 
@@ -446,7 +513,7 @@ class TaskCall(Generic[R]):
 
 
 class PartialCall(Struct, Generic[R], frozen=True):
-    """A task with some of its arguments, as JSON, and the names of the parameters that are still `open`."""
+    """A task with some of its arguments bound and encoded as JSON. `open` lists the unbound parameters."""
 
     task: TaskDef[..., R]
     args: Raw
@@ -461,7 +528,7 @@ class AsyncTaskDef(TaskDef[P, R]):
 
 
 class SyncTaskDef(TaskDef[P, R]):
-    """A task whose function blocks, so it runs in a thread or in a worker process."""
+    """A task whose function is synchronous, so it runs in a thread or in a worker process."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self.fn(*args, **kwargs)
@@ -471,27 +538,27 @@ class SyncTaskDef(TaskDef[P, R]):
 
 
 class Registry:
-    """Tasks by name. `@task` uses `default_registry`, and a test may have its own."""
+    """A collection of tasks, indexed by name. `@task` uses `default_registry`, but tests can create a separate one."""
 
     def __init__(self) -> None:
         self._tasks: dict[str, TaskDef[..., Any]] = {}
 
     def add(self, definition: TaskDef[..., Any]) -> None:
-        """Register a task. The same function replaces its earlier definition, so that a module can be reloaded.
+        """Register a task, replacing any earlier definition of the same function so that modules can be reloaded.
 
-        Raises `TaskDefinitionError` if another function has the name.
+        Raises `TaskDefinitionError` if a different function is already registered under the same name.
         """
         known = self._tasks.get(definition.name)
         if known is not None and (known.module, known.qualname) != (definition.module, definition.qualname):
             raise TaskDefinitionError(
-                f"task {definition.name}: {known.module}.{known.qualname} has this name already; "
-                f"give {definition.module}.{definition.qualname} another one with @task(name=...)",
+                f"task {definition.name}: {known.module}.{known.qualname} already has this name; "
+                f"give {definition.module}.{definition.qualname} a different name with @task(name=...)",
                 code="duplicate",
             )
         self._tasks[definition.name] = definition
 
     def get(self, name: str) -> TaskDef[..., Any]:
-        """Return a task. Raises `UnknownTask` with the most similar names."""
+        """Return the task with this name. Raises `UnknownTask`, whose message suggests similar names."""
         try:
             return self._tasks[name]
         except KeyError:
@@ -509,35 +576,35 @@ class Registry:
         """Import the modules that define tasks, and resolve the types of all tasks.
 
         Raises:
-            ConfigError: a module cannot be imported.
-            TaskDefinitionError: the annotations of a task are invalid.
+            ConfigError: A module cannot be imported.
+            TaskDefinitionError: A task has invalid annotations.
         """
         for name in names:
             try:
                 import_module(name)
-            except (Exception, SystemExit) as error:  # a script without a main guard may call sys.exit()
+            except (Exception, SystemExit) as error:  # A script without a main guard may call sys.exit().
                 reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
                 raise ConfigError(f"cannot import the task module {name!r}: {reason}") from error
         for definition in self.definitions():
             definition.ready()
 
     def _unknown(self, name: str) -> UnknownTask:
-        from difflib import get_close_matches  # for a message only, and worker processes start without it
+        from difflib import get_close_matches  # Imported lazily so that worker processes start faster.
 
-        # By the function's name alone: a missing module is the most likely mistake, and full names of one module are
-        # all similar.
+        # Compare the function names first. Omitting the module is the most likely mistake, and the full names of
+        # tasks in the same module all look similar.
         short = {known: known.rpartition(".")[2] for known in self.names()}
         alike = get_close_matches(name.rpartition(".")[2], short.values(), n=3)
         near = [known for word in alike for known in short if short[known] == word] or get_close_matches(name, short)
         hint = f" (did you mean {' or '.join(near[:3])}?)" if near else ""
-        return UnknownTask(f"no task is named {name!r}{hint}; name its module with --import or in [tasks] modules")
+        return UnknownTask(f"no task is named {name!r}{hint}; specify its module with --import or in [tasks] modules")
 
 
 default_registry = Registry()
 """The registry that `@task` uses."""
 
 
-# The overloads overlap because a coroutine is a value, too. Type checkers take the first one that fits.
+# The overloads overlap because a coroutine is also a return value. Type checkers use the first one that matches.
 class _Decorator(Protocol):
     @overload
     def __call__(  # pyright: ignore[reportOverlappingOverload]
@@ -548,7 +615,7 @@ class _Decorator(Protocol):
 
 
 class TaskDecorator:
-    """The decorator `@task`, or `@shop.task` of a service. It makes functions tasks of one registry."""
+    """The type of the `@task` and `@service.task` decorators, which define tasks and add them to a registry."""
 
     __slots__ = ("_registry", "_service")
 
@@ -565,29 +632,55 @@ class TaskDecorator:
     @overload
     def __call__(self, /, **options: Unpack[DefinitionOptions]) -> _Decorator: ...
     def __call__(self, fn: Callable[..., Any] | None = None, /, **options: Unpack[DefinitionOptions]) -> Any:
-        """Make a function a task, bare (`@task`) or with settings (`@task(priority="high")`).
+        """Define a task from a function.
+
+        The decorator can be used with or without options::
+
+            @task
+            async def notify(user: str) -> None: ...
+
+            @task(priority="high", time_limit=30, retry=3)
+            def shrink(source: Path, width: int = 640) -> Path: ...
+
+        An `async` function runs in the worker's event loop. A synchronous function runs in a thread, or in a worker
+        process if `process` is set. Arguments and results are sent as JSON and decoded according to the annotations.
 
         Args:
-            name: the task's name in messages; by default `<module>.<qualname>`.
-            priority: `high`, `normal` or `low`.
-            tier: the resource tier; by default the smallest that holds `cpu` and `memory_mb`.
-            cpu: cores of one attempt. If no need is stated, it gets an equal share of the lightest tier.
-            memory_mb: MiB of one attempt. With `process=True` it is a limit: a worker process that uses more, together
-                with its imports and the programs that it starts, is killed, and the attempt fails with the reason
-                `memory_limit`. Otherwise it only decides when the task may start.
-            process: run the task in a worker process; `cpu=True` means the same.
-            time_limit: seconds of one attempt.
-            retry: a policy, or how many attempts may follow the first.
-            deadline_s: seconds after the submit; a task that has not started by then does not run.
-            at_once: how many attempts may run at the same time, across all workers.
-            rate: how many attempts may start, evenly spaced, across all workers: `10/s`, `5/min`, `300/15min`, `2/d`.
-            per: a parameter or a field of one, such as `order.customer`. Each value has its own `at_once` and `rate`.
-            unique: `args`: a second submit with equal arguments makes no second task, and returns the first handle.
-            unique_s: for how many seconds after the first submit; by default `[store] idempotency_ttl_s`.
+            fn: The function to decorate.
+            name: The name that identifies the task in messages. Defaults to `<module>.<qualname>`.
+            priority: `high`, `normal` (the default) or `low`.
+            tier: The name of the resource tier that runs the task. Defaults to the smallest tier that can provide
+                `cpu` and `memory_mb`.
+            cpu: The number of CPU cores to reserve for each attempt. A task that specifies no requirements gets one
+                slot's share of the lightest tier. `cpu=True` is an alias for `process=True`.
+            memory_mb: The memory to reserve for each attempt, in MiB. With `process=True`, this is also a hard limit,
+                which covers the worker process, its imports and any programs that it starts. A process that exceeds
+                the limit is killed, and the attempt fails with the reason `memory_limit`. Without `process=True`,
+                the value only determines when the task can start.
+            process: Whether to run the task in a worker process. Defaults to `False`.
+            time_limit: The maximum duration of each attempt, in seconds. Defaults to the worker's time limit.
+            retry: A `RetryPolicy`, or the maximum number of retries after the first attempt. By default, a failed
+                task is not retried.
+            deadline_s: The number of seconds after submission within which the task must start. Otherwise, it expires
+                without running. By default, there is no deadline.
+            at_once: The maximum number of concurrent attempts across all workers. Unlimited by default.
+            rate: The maximum rate at which attempts start across all workers, such as `10/s`, `5/min`, `300/15min` or
+                `2/d`. The starts are evenly spaced. Unlimited by default.
+            per: The name of a parameter, or a path to one of its fields, such as `order.customer`. The `at_once` and
+                `rate` limits then apply separately to each distinct value.
+            unique: Set to `"args"` to prevent duplicates. Submitting the task again with equal arguments returns the
+                handle of the first submission instead of creating a new task.
+            unique_s: How long duplicates are prevented after the first submission, in seconds. Defaults to
+                `[store] idempotency_ttl_s`.
+            registry: The registry to add the task to, instead of the decorator's own.
+
+        Returns:
+            The task, or a decorator that creates the task if `fn` is omitted.
 
         Raises:
-            TaskDefinitionError: the function cannot be a task, or another one has its name.
-            TypeError: an option is unknown.
+            TaskDefinitionError: The function cannot be used as a task, an option has an invalid value, or another
+                task has the same name.
+            TypeError: An option is unknown.
         """
         if unknown := options.keys() - DefinitionOptions.__optional_keys__:
             raise TypeError(f"@task got an unexpected keyword argument {min(unknown)!r}")
@@ -600,7 +693,7 @@ class TaskDecorator:
             settings = _changed(called, TaskOptions(), cpu=None if isinstance(cpu, bool) else cpu, **common)
             function = Function(fn, f"task {called}", TaskDefinitionError)
             if name is None and (not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"):
-                raise function.definition_error("it has no name of its own; give it one with @task(name=...)")
+                raise function.definition_error("the callable has no name; specify one with @task(name=...)")
             mode = _mode(called, function, module, options.get("process") or cpu is True)
             kind = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
             definition = kind(function, called, module, mode, settings)
@@ -620,13 +713,13 @@ task: Final = TaskDecorator(default_registry)
 
 def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
     if not _NAME.fullmatch(name) or len(name.encode()) > _NAME_LIMIT:
-        raise function.definition_error(f"the name must have no white space and at most {_NAME_LIMIT} bytes")
+        raise function.definition_error(f"the name must have no whitespace and at most {_NAME_LIMIT} bytes")
     if not process:
         return "async" if function.is_async else "thread"
     if function.is_async:
         raise function.definition_error("an async function cannot run in a worker process; make it a plain `def`")
     if module == "__main__":
-        raise function.definition_error("a worker process cannot import what was typed in or piped; put it into a file")
+        raise function.definition_error("a worker process cannot import interactive or piped code; move it to a file")
     if not isinstance(function.fn, FunctionType) or not function.name.isidentifier():
         raise function.definition_error(
             f"a worker process cannot import {function.name}; define a function at the top level of a module"
@@ -637,7 +730,7 @@ def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
 def _import_name(module: str) -> str:
     """Return the name under which other processes import a module.
 
-    For the started script that is not `__main__`. A notebook or a prompt has no other name.
+    Other processes cannot import the main script as `__main__`. Notebooks and interactive sessions have no other name.
     """
     if module not in ("__main__", "__mp_main__"):
         return module
@@ -646,7 +739,7 @@ def _import_name(module: str) -> str:
         return spec.name
     script: str = getattr(main, "__file__", None) or ""
     for folder in sys.path if script else ():
-        with suppress(ValueError):  # not in this folder
+        with suppress(ValueError):  # The script is not in this folder.
             parts = Path(script).resolve().relative_to(Path(folder).resolve()).with_suffix("").parts
             if not any("." in part for part in parts):
                 return ".".join(parts)

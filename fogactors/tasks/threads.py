@@ -32,9 +32,9 @@ current_scope: Final[ContextVar[ThreadScope | None]] = ContextVar("fogactors thr
 
 
 class ThreadCall:
-    """One call of a function in a thread. Python cannot end a thread, so it may outlive the wait for its result.
+    """One call of a function in a thread. Python cannot kill a thread, so the call may outlive the wait for it.
 
-    The event loop creates it and uses all methods but `run`, which the thread calls.
+    The thread calls `run`. The constructor and all other methods are called from the event loop.
     """
 
     def __init__(
@@ -53,11 +53,11 @@ class ThreadCall:
 
     @property
     def is_abandoned(self) -> bool:
-        """Return whether nobody waited for the end of the call any more."""
+        """Whether the caller stopped waiting while the call was still running."""
         return self._on_exit is not None
 
     def run(self) -> None:
-        """Call the function, unless the call was abandoned before it began."""
+        """Call the function, unless the call was abandoned before it started."""
         with self._lock:
             if self._state == "dropped":
                 return
@@ -65,7 +65,7 @@ class ThreadCall:
         fn, args, kwargs = self._call
         try:
             self._value = fn(*args, **kwargs)
-        except BaseException as error:  # not raised here: a future refuses StopIteration, and SystemExit ends the loop
+        except BaseException as error:  # Futures reject StopIteration, and SystemExit would stop the event loop.
             release_locals(error)
             self._error = error
         with self._lock:
@@ -73,13 +73,14 @@ class ThreadCall:
             on_exit = self._on_exit
         if on_exit is not None:
             self._error = None
-            with suppress(RuntimeError):  # the loop has ended
+            with suppress(RuntimeError):  # The event loop is closed.
                 self._loop.call_soon_threadsafe(on_exit)
 
     def abandon(self, on_abandoned: Callable[[], Callable[[], None]]) -> bool:
-        """Stop waiting for the call. Return whether it runs on; a call that has not begun never will.
+        """Stop waiting for the call, and return whether it is still running. A call that has not started never will.
 
-        If it runs on, `on_abandoned` is called, and the function that this returns is called in the loop at its end.
+        If the call is still running, `on_abandoned` is called immediately. It returns a callback, which runs in the
+        event loop when the call finishes.
         """
         with self._lock:
             if self._state == "running":
@@ -91,7 +92,7 @@ class ThreadCall:
             return False
 
     def result(self) -> Any:
-        """Return or raise what the function returned or raised, which may be any `BaseException`."""
+        """Return the function's result or raise its exception, which may be any `BaseException`."""
         if self._error is not None:
             try:
                 raise self._error
@@ -101,31 +102,31 @@ class ThreadCall:
 
 
 class ThreadPool:
-    """Runs calls in threads: in as many as there are calls at the same time, each one call after the other.
+    """A pool of reusable threads that grows to match the number of concurrent calls.
 
-    anyio starts them, so that `anyio.from_thread` works in a task. To let it hand over each call as well would cost
-    several times what a short call takes. The pool has no limit: the run queue limits tasks, and a `ThreadLimiter`
-    limits a handler.
+    The threads are started through anyio so that `anyio.from_thread` works in tasks. Individual calls bypass anyio,
+    because its dispatch overhead is several times the duration of a short call. The pool has no size limit: the run
+    queue limits tasks, and a `ThreadLimiter` limits each handler.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()
         self._calls: SimpleQueue[tuple[Context, ThreadCall, asyncio.Future[None]] | None] = SimpleQueue()
-        """`None` ends one thread."""
+        """The pending calls. Each `None` makes one thread exit."""
         self._threads: set[asyncio.Task[None]] = set()
         self._free = 0
         self._finished: deque[asyncio.Future[None]] = deque()
         self._will_wake = False
 
     async def run(self, thread: ThreadCall) -> None:
-        """Wait until a call has ended. If this is cancelled and the call runs on, its thread ends with it.
+        """Run a call and wait for it to finish. If the call is abandoned, its thread exits once the call returns.
 
         Raises:
-            RuntimeError: no thread can be started.
+            RuntimeError: A new thread cannot be started.
         """
         context = copy_context()
-        if library_marker is not None:  # as in threads of anyio: otherwise `anyio.run` would refuse to start there
+        if library_marker is not None:  # Clear the marker as anyio does, or `anyio.run` would fail in the thread.
             context.run(library_marker.set, None)
         done: asyncio.Future[None] = self._loop.create_future()
         if self._free > 0:
@@ -138,7 +139,7 @@ class ThreadPool:
         await done
 
     def close(self) -> None:
-        """End each thread as soon as its call has ended, and wait for none."""
+        """Make each thread exit after its current call. This method does not wait for the threads."""
         for host in self._threads:
             self._calls.put(None)
             host.cancel()
@@ -146,10 +147,10 @@ class ThreadPool:
     async def _host_thread(self) -> None:
         try:
             await ThreadScope().run_sync(self._work)
-        except RuntimeError as error:  # no further thread can be started
+        except RuntimeError as error:  # No more threads can be started.
             try:
                 call = self._calls.get_nowait()
-            except Empty:  # another thread has taken it
+            except Empty:  # Another thread has already taken the call.
                 self._free -= 1
                 return
             if call is not None and not call[2].done():
@@ -170,18 +171,18 @@ class ThreadPool:
             if thread.is_abandoned:
                 return
             self._finished.append(done)
-            del call, context, thread, done  # or they would live until the next call
-            if not self._will_wake:  # once for all that end until the loop comes to it
+            del call, context, thread, done  # Otherwise they would stay alive until the next call.
+            if not self._will_wake:  # One wakeup covers every call that finishes before the event loop handles it.
                 self._will_wake = True
                 try:
                     self._loop.call_soon_threadsafe(self._wake)
-                except RuntimeError:  # the loop has ended
+                except RuntimeError:  # The event loop is closed.
                     return
 
     # -- in the event loop
 
     def _wake(self) -> None:
-        self._will_wake = False  # before looking, so that nothing is missed
+        self._will_wake = False  # Reset the flag before draining the queue, so that no call is missed.
         while self._finished:
             done = self._finished.popleft()
             self._free += 1

@@ -1,4 +1,4 @@
-"""Resource tiers: the size of their executors, and the tier of a task."""
+"""Resource tiers, which determine the capacity of executors and where each task runs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from fogactors.ranges import Count
 
 
 class Amount(Struct, frozen=True):
-    """An amount of cores and MiB."""
+    """An amount of CPU, in cores, and memory, in MiB."""
 
     cpu: float
     memory_mb: float
 
     def fits(self, other: Amount) -> bool:
-        """Return whether `other` is not larger, with a tolerance for rounding errors."""
+        """Return whether `other` fits within this amount, allowing for rounding errors."""
         return other.cpu <= self.cpu + 1e-9 and other.memory_mb <= self.memory_mb + 1e-6
 
     def __add__(self, other: Amount) -> Amount:
@@ -34,10 +34,11 @@ class Tier:
     """A resource tier.
 
     Attributes:
-        name: its name.
-        cpu: cores of one executor.
-        memory_mb: MiB of one executor.
-        slots: how many tasks without stated needs share an executor equally.
+        name: The name of the tier.
+        cpu: The number of CPU cores per executor.
+        memory_mb: The memory per executor, in MiB.
+        slots: The number of equal shares into which an executor is divided. A task that specifies no requirements
+            uses one share.
     """
 
     name: str
@@ -51,7 +52,7 @@ class Tier:
 
     @property
     def share(self) -> Amount:
-        """The amount for a task that states no needs."""
+        """The amount reserved for a task that specifies no requirements."""
         return Amount(self.cpu / self.slots, self.memory_mb / self.slots)
 
 
@@ -86,21 +87,21 @@ class Tiers:
         for tier in self._tiers:
             if tier.name == name:
                 return tier
-        raise NoTierFits(f"there is no tier {name!r}; there are: {', '.join(self.names)}")
+        raise NoTierFits(f"there is no tier {name!r}; available tiers: {', '.join(self.names)}")
 
     def smaller_than(self, name: str) -> tuple[Tier, ...]:
-        """Return the tiers that an executor of this tier may help, the largest first."""
+        """Return the smaller tiers, largest first. An executor of this tier may also run their tasks."""
         at = self.names.index(self.get(name).name)
         return tuple(reversed(self._tiers[:at]))
 
     def smallest_for(self, cpu: float | None, memory_mb: float | None) -> Tier:
-        """Return the smallest tier with this many cores and MiB. Raises `NoTierFits`."""
+        """Return the smallest tier that provides this much CPU and memory. Raises `NoTierFits`."""
         for tier in self._tiers:
             if tier.size.fits(Amount(cpu or 0, memory_mb or 0)):
                 return tier
         largest = self._tiers[-1]
         raise NoTierFits(
-            f"no tier holds {cpu or 0:g} cores and {memory_mb or 0:g} MiB; the largest, {largest.name}, "
+            f"no tier provides {cpu or 0:g} cores and {memory_mb or 0:g} MiB; the largest, {largest.name}, "
             f"has {largest.cpu:g} cores and {largest.memory_mb} MiB"
         )
 
@@ -111,12 +112,12 @@ class Tiers:
         return tier
 
     def amount(self, tier: str, cpu: float | None, memory_mb: float | None) -> Amount:
-        """Return the stated needs of a task, and the tier's share for those not stated. Raises `NoTierFits`."""
+        """Return a task's requirements, using the tier's share for any that are unspecified. Raises `NoTierFits`."""
         home = self.get(tier)
         share = home.share
         amount = Amount(share.cpu if cpu is None else cpu, share.memory_mb if memory_mb is None else memory_mb)
         if amount.cpu < 0 or amount.memory_mb < 0:
-            raise NoTierFits(f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB: a task cannot take less than nothing")
+            raise NoTierFits(f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB: requirements cannot be negative")
         if not home.size.fits(amount):
             raise NoTierFits(
                 f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB do not fit into tier {tier} "

@@ -9,7 +9,7 @@ from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
 SETTLE_MARGIN_S: Final = 60.0
-"""Time between a task's time limit and the consumer timeout, to kill the task, store its result and settle it.
+"""Seconds reserved between a task's time limit and the consumer timeout, to kill the task and settle its result.
 
 RabbitMQ 4.0 checks the timeout once a minute.
 """
@@ -18,34 +18,34 @@ TIME_LIMIT_S: Final = 1500.0
 """The default time limit of one attempt."""
 
 DRAIN_S: Final = 20.0
-"""How long running tasks may continue by default after their worker is asked to stop."""
+"""The default number of seconds that running tasks may continue after their worker is asked to stop."""
 
 UNKNOWN_FOR_S: Final = 3600.0
-"""How long a task waits by default for an executor that knows its name: longer than a rolling deploy takes."""
+"""The default time that a task waits for an executor that recognizes it. This is longer than a rolling deploy."""
 
 
 def utc_now() -> datetime:
-    """Return the time of day of this machine."""
+    """Return the current time in UTC, according to this machine's clock."""
     return datetime.now(UTC)
 
 
 def longest_s(consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> float:
-    """Return the largest time limit, in seconds. The broker would redeliver a task that runs longer."""
+    """Return the maximum time limit, in seconds. The broker would redeliver a task that runs longer."""
     return consumer_timeout_s - SETTLE_MARGIN_S
 
 
 def time_limit_error(time_limit_s: float | None, max_s: float) -> str | None:
-    """Return why a task cannot have this time limit, or `None` if it can. `max_s`: the largest one."""
+    """Return an error message if the time limit exceeds `max_s`, or `None` if it is valid."""
     if time_limit_s is None or time_limit_s <= max_s:
         return None
     return (
-        f"its time_limit of {time_limit_s:g} s is more than the {max_s:g} s that [bus] consumer_timeout_s leaves it; "
-        "split the task, or raise that key and run `fogactors topology apply`"
+        f"the time_limit of {time_limit_s:g} s is more than the {max_s:g} s that [bus] consumer_timeout_s allows; "
+        "split the task, or increase that setting and run `fogactors topology apply`"
     )
 
 
 def delay_error(rest_s: float) -> str | None:
-    """Return why a task cannot wait for this many seconds, or `None` if it can."""
+    """Return an error message if a delay of `rest_s` seconds is too long, or `None` if it is valid."""
     if rest_s <= MAX_DELAY_S:
         return None
-    return f"it is to start in {rest_s / 86_400:.0f} days, and a task waits for {MAX_DELAY_S / 86_400:.0f} at most"
+    return f"the task would start in {rest_s / 86_400:.0f} days; the maximum delay is {MAX_DELAY_S / 86_400:.0f} days"

@@ -2,8 +2,8 @@
 
 The trace is a `traceparent` of W3C Trace Context (https://www.w3.org/TR/trace-context/). Tasks, events and calls are
 published inside `sending` and run inside `handling`. By default these only propagate the `traceparent`;
-`fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module when they start, so
-it imports little.
+`fogactors.contrib.otel` installs a tracer that records spans. Worker processes import this module at startup, so keep
+its imports to a minimum.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Span = AbstractContextManager[Callable[[ErrorInfo], None]]
 NO_SPAN: Final[Span] = nullcontext(lambda _: None)
 
 _FORMAT: Final = re.compile(r"(?!ff)([0-9a-f]{2})-((?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2})(-.*)?")
-"""The version; trace id, parent id and flags; the fields of later versions."""
+"""A `traceparent`. The groups are the version; the trace ID, parent ID and flags; and any fields of later versions."""
 
 _current: ContextVar[str | None] = ContextVar("fogactors traceparent", default=None)
 
@@ -31,7 +31,7 @@ _correlation: ContextVar[tuple[str | None, str | None]] = ContextVar("fogactors 
 
 
 class Tracer:
-    """The default tracer: it passes a valid `traceparent` on unchanged, and records nothing."""
+    """The default tracer, which propagates a valid `traceparent` unchanged and records no spans."""
 
     def current(self) -> str | None:
         return _current.get()
@@ -49,7 +49,7 @@ class Tracer:
         return NO_SPAN
 
     def handling(self, message: Traceable, destination: str) -> Span:
-        # A consumer that was started inside a trace has inherited it, and must leave it for each message.
+        # A consumer that was started inside a trace inherits that trace, and must clear it for each message.
         if message.traceparent is None and _current.get() is None:
             return NO_SPAN
         return self._propagating(message.traceparent)
@@ -70,35 +70,48 @@ def install(tracer: Tracer) -> None:
 
 
 def traceparent() -> str | None:
-    """Return the `traceparent` of the current work, e.g. for an HTTP header; `None` outside of any trace."""
+    """Return the W3C `traceparent` of the current trace, for example to send in an HTTP header.
+
+    Returns:
+        The `traceparent`, or `None` outside a trace.
+    """
     return _tracer.current()
 
 
 def traced(parent: str | None) -> AbstractContextManager[None]:
-    """Continue a trace in a `with` block: all that is submitted, published or called inside belongs to it.
+    """Continue an existing trace inside a `with` block.
+
+    Every task, event and call that is sent inside the block becomes part of the trace::
+
+        with traced(request.headers.get("traceparent")):
+            await charge.submit(order)
 
     Args:
-        parent: a `traceparent`, `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`. With `None` or an invalid one the
-            block is outside of any trace.
+        parent: A W3C `traceparent`, in the form `00-<32 hex digits>-<16 hex digits>-<2 hex digits>`. If it is `None`
+            or invalid, the block runs outside any trace.
+
+    Returns:
+        A context manager that restores the previous trace on exit.
     """
     return _tracer.traced(parent)
 
 
 def sending(message: Traceable, destination: str) -> Span:
-    """Return the span in which to encode and publish a message; it sets the message's `traceparent`.
+    """Return the span in which to encode and publish a message. The span sets the message's `traceparent`.
 
-    A message that has one stays in that trace. `destination`: a task's queue, an event's exchange, a call's name.
+    A message that already has a `traceparent` stays in that trace. `destination` is the queue of a task, the exchange
+    of an event or the name of a call.
     """
     return _tracer.sending(message, destination)
 
 
 def handling(message: Traceable, destination: str) -> Span:
-    """Return the span of one attempt to handle a message, in that message's trace. `destination`: its source."""
+    """Return the span for one attempt to handle a message from `destination`, within the message's trace."""
     return _tracer.handling(message, destination)
 
 
 def parse(text: str | None) -> str | None:
-    """Return a `traceparent` in version 00, or `None` if it is invalid."""
+    """Normalize a `traceparent` to version 00, or return `None` if it is invalid."""
     found = _FORMAT.fullmatch(text.strip(" \t")) if text else None
     if found is None or (found[1] == "00" and found[3]):
         return None
@@ -106,33 +119,33 @@ def parse(text: str | None) -> str | None:
 
 
 def trace_id(parent: str | None) -> str | None:
-    """Return the trace id of a `traceparent`, 32 hex digits, or `None` if it is invalid."""
+    """Return the 32-digit hexadecimal trace ID of a `traceparent`, or `None` if the `traceparent` is invalid."""
     valid = parse(parent)
     return valid and valid.split("-")[1]
 
 
 def correlation_id() -> str | None:
-    """Return the correlation id of the current conversation; `None` outside of any handler."""
+    """Return the current correlation ID, or `None` outside a handler."""
     return _correlation.get()[0]
 
 
 def causation_id() -> str | None:
-    """Return the id of the message that is handled now; `None` outside of any handler."""
+    """Return the ID of the message that is being handled, or `None` outside a handler."""
     return _correlation.get()[1]
 
 
 def join(id: str, cause: str) -> None:  # noqa: A002
-    """Join a conversation for the rest of this asyncio task."""
+    """Set the correlation ID and the causation ID for the rest of the current asyncio task."""
     _correlation.set((id, cause))
 
 
 @contextmanager
 def correlated(id: str | None, cause: str | None = None) -> Generator[None]:  # noqa: A002
-    """Join a conversation inside a `with` block.
+    """Set the correlation ID and the causation ID inside a `with` block.
 
     Args:
-        id: the correlation id for everything that is published, called or submitted inside.
-        cause: the id of the message that is handled inside.
+        id: The correlation ID for every task, event and call that is sent inside the block.
+        cause: The ID of the message that is being handled inside the block.
     """
     token = _correlation.set((id, cause))
     try:

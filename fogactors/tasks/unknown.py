@@ -1,4 +1,4 @@
-"""The waiting rules for tasks and events that only another worker may understand, as during a rolling deploy."""
+"""Delays for tasks and events that this worker does not recognize but another might, as during a rolling deploy."""
 
 from __future__ import annotations
 

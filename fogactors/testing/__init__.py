@@ -1,4 +1,4 @@
-"""A kit for tests: a whole system in memory, failures on command, recorded events, and clocks that tests control."""
+"""Test utilities: a complete in-memory system, fault injection, event recording and controllable clocks."""
 
 from typing import TYPE_CHECKING
 

@@ -1,10 +1,10 @@
 """Clocks that a test controls.
 
-- `run_virtual` runs actors on trio with its `MockClock`: when every task waits, the clock jumps to the next deadline.
-  So an hour of restarts takes milliseconds, and a deadlock fails at once. This needs trio (`pip install trio`), because
-  asyncio cannot tell whether every task waits. Code that needs asyncio itself must be tested in real time.
-- `FakeClock` stands still until the test moves it, for code that takes a clock as a parameter.
-- `SkewedClock` runs in real time, and the test can move it ahead.
+- `run_virtual` runs actors on trio's `MockClock`, which jumps to the next deadline whenever all tasks are blocked. An
+  hour of restarts takes milliseconds, and a deadlock fails immediately. It requires trio (`pip install trio`), because
+  asyncio cannot detect that all tasks are blocked. Code that depends on asyncio must be tested in real time.
+- `FakeClock` changes only when the test advances it. Use it for code that takes a clock as a parameter.
+- `SkewedClock` runs in real time, but the test can also advance it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ T = TypeVar("T")
 
 
 def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float = 30 * 86_400.0) -> T:
-    """Run `await main(*args)` in virtual time and return its result.
+    """Run an async function in virtual time.
+
+    For example::
 
         async def scenario():
             async with ActorSystem() as system:
@@ -30,18 +32,21 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
         run_virtual(scenario)
 
     Args:
-        main: the test.
-        args: its arguments.
-        within_s: virtual seconds. A deadlock reaches the end of them at once.
+        main: The async function to run.
+        args: Its positional arguments.
+        within_s: The timeout in virtual seconds, which a deadlock reaches immediately. Defaults to 30 days.
+
+    Returns:
+        The return value of `main`.
 
     Raises:
-        TimeoutError: it took longer than `within_s`.
+        TimeoutError: The function ran for longer than `within_s`.
         RuntimeError: trio is not installed.
     """
     try:
         from trio.testing import MockClock
     except ImportError as error:
-        raise RuntimeError("virtual time needs trio; install it with: pip install trio") from error
+        raise RuntimeError("virtual time requires trio; install it with: pip install trio") from error
 
     async def bounded() -> T:
         with anyio.fail_after(within_s):
@@ -51,7 +56,15 @@ def run_virtual(main: Callable[..., Awaitable[T]], *args: Any, within_s: float =
 
 
 class FakeClock:
-    """A clock that stands still until the test moves it: `store = Keyspace(clock := FakeClock())`."""
+    """A clock that changes only when the test advances it.
+
+    Call the instance to get the time in seconds, or pass it to code that expects a clock function::
+
+        store = Keyspace(clock := FakeClock())
+
+    Args:
+        start: The initial time in seconds.
+    """
 
     def __init__(self, start: float = 1_700_000_000.0) -> None:
         self.now = start
@@ -60,18 +73,34 @@ class FakeClock:
         return self.now
 
     def advance(self, seconds: float) -> float:
-        """Let `seconds` pass and return the new time. Raises `ValueError` for negative seconds."""
+        """Advance the clock.
+
+        Args:
+            seconds: The number of seconds to add.
+
+        Returns:
+            The new time in seconds.
+
+        Raises:
+            ValueError: `seconds` is negative.
+        """
         if seconds < 0:
-            raise ValueError(f"time does not run backwards, got {seconds} s")
+            raise ValueError(f"cannot move the clock backwards, got {seconds} s")
         self.now += seconds
         return self.now
 
 
 class SkewedClock:
-    """A clock that runs in real time, and that the test can move ahead.
+    """A clock that runs in real time and that the test can also advance.
 
-    `now` and `monotonic` show the same time, as a time of day and in seconds. Tasks that sleep by this clock are not
-    woken when it moves; `MemoryBroker.clock_moved` tells a broker. `start` is the first time of day, by default now.
+    `now` and `monotonic` always advance together. Advancing the clock does not wake sleeping tasks; call
+    `MemoryBroker.clock_moved` to notify a broker.
+
+    Args:
+        start: The initial date and time. Defaults to the current time.
+
+    Attributes:
+        skew_s: The total number of seconds by which the clock has been advanced.
     """
 
     def __init__(self, start: datetime | None = None) -> None:
@@ -80,14 +109,23 @@ class SkewedClock:
         self._start_of_day = datetime.now(UTC) if start is None else start.astimezone(UTC)
 
     def monotonic(self) -> float:
+        """Return the monotonic time in seconds."""
         return time.monotonic() + self.skew_s
 
     def now(self) -> datetime:
-        # Not `datetime.now()` plus the skew: if the machine's clock is set, the two times would differ.
+        """Return the clock's date and time in UTC."""
+        # Derive this from the monotonic time, so that the two agree even if the system clock is changed.
         return self._start_of_day + timedelta(seconds=self.monotonic() - self._start)
 
     def advance(self, seconds: float) -> None:
-        """Move the clock ahead. Raises `ValueError` for negative seconds."""
+        """Advance the clock.
+
+        Args:
+            seconds: The number of seconds to add.
+
+        Raises:
+            ValueError: `seconds` is negative.
+        """
         if seconds < 0:
-            raise ValueError(f"time does not run backwards, got {seconds} s")
+            raise ValueError(f"cannot move the clock backwards, got {seconds} s")
         self.skew_s += seconds

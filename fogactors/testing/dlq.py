@@ -16,13 +16,18 @@ from fogactors.wire.topology import DLQ_STREAM
 
 
 class DeadLetters(Sequence[DeadLetter]):
-    """The stored dead letters, the oldest first. Each access reads them again.
+    """A live sequence of the stored dead letters, oldest first.
 
-        [letter] = system.dead_letters
-        letter = await system.dead_letters.wait_for(task=charge, reason="failed")
+    For example::
 
-    An edited letter appears once, in its latest version. A failed replay is a letter of its own, with the next
-    `generation`. Replayed and purged letters remain.
+        [dead_letter] = system.dead_letters
+        dead_letter = await system.dead_letters.wait_for(task=charge, reason="failed")
+
+    An edited dead letter appears once, in its latest version. A failed replay creates a separate dead letter with the
+    next `generation`. Replayed and purged dead letters remain in the sequence.
+
+    Args:
+        broker: The broker that holds the dead-letter stream.
     """
 
     def __init__(self, broker: MemoryBroker) -> None:
@@ -39,7 +44,7 @@ class DeadLetters(Sequence[DeadLetter]):
         return self._all()[index]
 
     def __repr__(self) -> str:
-        # Printed by failed assertions; without the bodies, because payloads are never logged.
+        # Failed assertions print this. It omits the bodies because payloads are never logged.
         return f"<dead letters: {', '.join(map(_brief, self._all())) or 'none'}>"
 
     async def wait_for(
@@ -51,17 +56,20 @@ class DeadLetters(Sequence[DeadLetter]):
         count: int = 1,
         timeout: float = 5.0,
     ) -> DeadLetter:
-        """Return the `count`-th letter that matches, and wait for it if necessary.
+        """Wait until `count` dead letters match all the given filters.
 
         Args:
-            task: the task, or its name.
-            task_id: the id of a submitted task.
-            reason: why it was given up.
-            count: counted from 1.
-            timeout: seconds.
+            task: The task, or its name.
+            task_id: The ID of a submitted task.
+            reason: The failure reason.
+            count: The number of matches to wait for. Defaults to 1.
+            timeout: The maximum wait in seconds. Defaults to 5.
+
+        Returns:
+            The `count`-th matching dead letter.
 
         Raises:
-            AssertionError: there was none in time; lists the letters there are.
+            AssertionError: The timeout expired. The message lists the existing dead letters.
         """
         name = task.name if isinstance(task, TaskDef) else task
         wanted = {"name": name, "task_id": task_id, "reason": reason}
@@ -74,13 +82,13 @@ class DeadLetters(Sequence[DeadLetter]):
                     return matching[count - 1]
                 await change.wait()
         what = ", ".join(f"{key}={value!r}" for key, value in filters.items())
-        raise AssertionError(f"no dead letter({what}) x {count} within {timeout:g} s; there are: {self!r}")
+        raise AssertionError(f"no dead letter({what}) x {count} within {timeout:g} s; found: {self!r}")
 
     def _all(self) -> list[DeadLetter]:
         dead_letters: dict[tuple[str, int], DeadLetter] = {}
         for message in self._broker.read(DLQ_STREAM):
             if message.type != DEAD_LETTER_TYPE:
-                continue  # the fate of a letter
+                continue  # Skip state updates.
             dead_letter = decode(message.body, DeadLetter, message.content_type)
             known = dead_letters.get((dead_letter.id, dead_letter.generation))
             if known is None or dead_letter.revision > known.revision:

@@ -1,4 +1,4 @@
-"""Let attempts at tasks fail on command, by a registry and a process pool that check for a failure first."""
+"""Failure injection for tasks, using a registry and a process pool that check for a pending failure first."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from fogactors.timings import Timings
 
 
 class Failures:
-    """The errors for the next attempts at each task.
+    """The injected errors for the next attempts of each task.
 
-    An error is used when the function would be called. A delivery that does not get that far (handed back, cancelled,
-    too early) uses none.
+    An error is consumed when the task's function would be called. A delivery that is requeued, cancelled or not yet due
+    does not consume one.
     """
 
     def __init__(self) -> None:
         self._armed: dict[str, deque[Exception | type[Exception]]] = {}
 
     def arm(self, name: str, error: Exception | type[Exception], times: int) -> None:
-        """Let the next attempts at a task raise `error`. Raises `ValueError` for `times` below 1."""
+        """Make the next `times` attempts of a task raise `error`. Raises `ValueError` if `times` is less than 1."""
         if times < 1:
             raise ValueError(f"times must be at least 1, not {times}")
         self._armed.setdefault(name, deque()).extend([error] * times)
@@ -35,7 +35,7 @@ class Failures:
             error = self._armed[name].popleft()
         except (KeyError, IndexError):
             return
-        # The traceback of an error that is raised several times would grow.
+        # Reset the traceback, which would otherwise grow each time the same exception is raised.
         raise error.with_traceback(None) if isinstance(error, Exception) else error
 
     def unused(self) -> dict[str, int]:
@@ -44,17 +44,17 @@ class Failures:
 
 
 class FailingRegistry(Registry):
-    """The tasks of another registry, with functions that check for a failure first."""
+    """A view of another registry whose task functions check for an injected failure first."""
 
     def __init__(self, registry: Registry, failures: Failures) -> None:
         super().__init__()
-        self._tasks = registry._tasks  # shared, because a module may be imported later
+        self._tasks = registry._tasks  # Share the dict, because later imports may register more tasks.
         self._failures = failures
 
     def get(self, name: str) -> TaskDef[..., Any]:
         definition = super().get(name)
         if definition.mode == "process":
-            return definition  # `FailingPool` checks
+            return definition  # `FailingPool` injects the failures for these tasks.
         failing, raise_next, fn = copy.copy(definition), self._failures.raise_next, definition.fn
 
         @functools.wraps(fn)
@@ -72,7 +72,7 @@ class FailingRegistry(Registry):
 
 
 class FailingPool(ProcessPool):
-    """A pool of worker processes that checks for a failure first."""
+    """A process pool that checks for an injected failure before it runs a task."""
 
     def __init__(self, size: int, failures: Failures, *, timings: Timings) -> None:
         super().__init__(size, timings=timings)

@@ -1,20 +1,24 @@
-"""A whole system in one test: broker, store, roles and a submitter, all in memory.
+"""The test kit, which runs a broker, a store, roles and a submitter in memory.
 
-    async def test_a_thumbnail_is_made():
+For example::
+
+    async def test_thumbnail_is_created():
         async with fog() as system:
             handle = await system.submit(thumbnail, Path("cat.png"), width=64)
             assert await handle.result(timeout=5) == Path("cat-64.png")
             await system.recorder.wait_for(TaskFinished, name=thumbnail.name, state="succeeded")
 
-What goes wrong on a bad day: `system.fail_next(thumbnail, OSError("no space"))`, `system.broker.faults`, the switches
-of `system.store`, `system.kill("tier-executor-light")`. What was given up on: `system.dead_letters`.
+To inject failures, use `system.fail_next(thumbnail, OSError("no space"))`, `system.broker.faults`, the fault flags on
+`system.store`, or `system.kill("tier-executor-light")`. Permanent failures appear in `system.dead_letters`.
 
-Nobody waits for a delay. The system has a clock of its own (`SkewedClock`): its broker's delays, its times of day and
-its deadlines go by it. When the broker is at rest (`fogactors.bus.embedded.idle`) the clock jumps to the end of the
-next delay, so a task for tomorrow runs now, and by that clock it is tomorrow. While anything is in hand, ready or on
-its way time runs as it always does: what a task sleeps, its time limit, pauses of supervisors and what a test waits are
-real. So is the time of the store, because leases and heartbeats are renewed in real time: no result runs out because
-another task was waited for. Only rates and idempotency keys go by the system's clock.
+Tests do not have to wait for delays. The system has its own `SkewedClock`, which controls broker delays, timestamps and
+deadlines. When the broker is idle (see `fogactors.bus.embedded.idle`), the clock jumps to when the next delay expires.
+A task scheduled for tomorrow therefore runs immediately, with the clock showing tomorrow's date.
+
+While any message is ready, in transit or being processed, time passes normally. Sleeps in tasks, time limits,
+supervisor pauses and waits in the test all use real time. The store also uses real time, because leases and heartbeats
+are renewed in real time, so skipping a delay never expires a result. Only its rate limits and idempotency keys follow
+the system's clock.
 """
 
 from __future__ import annotations
@@ -76,8 +80,23 @@ TIERS: Final = DEFAULT_TIERS
 
 @dataclass(frozen=True, slots=True)
 class Fog:
-    """A system that runs. `submit` is the submitter's; `recorder` has every event since the start. `dead_letters` are
-    those that the reaper has parked. `clock` is the system's. `url`: for an `EventBus` on its broker."""
+    """A running in-memory system, as yielded by `fog`.
+
+    Attributes:
+        actors: The actor system that runs the roles.
+        broker: The embedded broker. Use `broker.faults` to inject failures.
+        store: The embedded store.
+        submitter: The submitter that `submit` uses.
+        recorder: A recorder with every event since the system started.
+        bus: The submitter's connection to the broker.
+        tiers: The configured tiers.
+        dead_letters: The dead letters that the reaper has stored.
+        clock: The system's clock.
+        registry: The task registry.
+        failures: The pending failures injected by `fail_next`.
+        url: The broker URL, for connecting clients such as an `EventBus`.
+        scheduler: The scheduler that `run_schedules` uses.
+    """
 
     actors: ActorSystem
     broker: MemoryBroker
@@ -95,42 +114,80 @@ class Fog:
     _runs: list[RunSubmitted]
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
+        """Submit a task with `Submitter.submit`.
+
+        Args:
+            task: The task to submit.
+            *args: The task's positional arguments.
+            **kwargs: The task's keyword arguments.
+
+        Returns:
+            A handle to the task's result.
+        """
         return await self.submitter.submit(task, *args, **kwargs)
 
     def fail_next(self, task: TaskDef[..., Any], error: Exception | type[Exception], times: int = 1) -> None:
-        """Let the next `times` attempts of a task raise `error` instead of running it, in whatever mode it runs.
+        """Make the next attempts of a task raise an error instead of calling its function.
 
-        An attempt that fails like this is one: it is counted, and the task's own retry policy judges its error, where
-        `Retry(delay)` is a wish, `ChildCrashed("...")` a worker process that died. A failure that no attempt has met by
-        the end of the test is an `AssertionError` there. Raises `UnknownTask`, and `ValueError` for `times` below 1.
+        This works in every execution mode. An injected failure counts as a normal attempt and is subject to the task's
+        retry policy. Pass `Retry(delay)` to request a retry, or `ChildCrashed("...")` to simulate a crashed worker
+        process. If an injected failure is still unused when the test finishes, `fog` raises `AssertionError`.
+
+        Args:
+            task: The task that should fail.
+            error: The exception or exception class to raise.
+            times: The number of attempts that should fail. Defaults to 1.
+
+        Raises:
+            UnknownTask: The task is not registered.
+            ValueError: `times` is less than 1.
         """
         self.registry.get(task.name)
         self.failures.arm(task.name, error, times)
 
     def now(self) -> datetime:
-        """The time of day by the system's clock, for `not_before`."""
+        """Return the date and time on the system's clock, for example to calculate `not_before`."""
         return self.clock.now()
 
     def advance(self, seconds: float) -> None:
-        """Move the system's clock ahead, also while something is in hand. What is due by then happens as soon as
-        somebody waits."""
+        """Advance the system's clock, even if tasks are running.
+
+        Anything that becomes due is processed the next time the test awaits.
+
+        Args:
+            seconds: The number of seconds to add.
+
+        Raises:
+            ValueError: `seconds` is negative.
+        """
         self.clock.advance(seconds)
         self.broker.clock_moved()
 
     async def run_schedules(
         self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: float = 5.0
     ) -> list[TaskResult]:
-        """Move the clock ahead from one due time to the next, and wait for the runs at each. Return their results.
+        """Advance the clock through a period, stopping at each due time until the scheduled runs finish.
 
-        Schedules run only in here, so that they disturb no other test. Time that `advance` skips is an outage of all
-        workers. To submit what is due without waiting for it, call `await fog.scheduler.tick()`.
+        Schedules run only during this call, so they do not interfere with other tests. Time skipped with `advance` is
+        treated as an outage of all workers. To submit due runs without waiting for them, call
+        `await fog.scheduler.tick()`.
+
+        Args:
+            days: Days to advance.
+            hours: Hours to advance.
+            minutes: Minutes to advance.
+            seconds: Seconds to advance.
+            timeout: Real seconds to wait for each run. Defaults to 5.
+
+        Returns:
+            The results of the runs, ordered by due time.
 
         Raises:
-            AssertionError: a run cannot be submitted, or has not ended within `timeout` real seconds.
+            AssertionError: A run could not be submitted, or did not finish within `timeout`.
         """
         end = self.now() + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         results: list[TaskResult] = []
-        # Its time stops at the end. Otherwise runs that take longer than their interval would never let this return.
+        # Cap the scheduler's clock at `end`. Otherwise, runs that take longer than their interval would loop forever.
         scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.store, lambda: min(self.now(), end)))
         while True:
             await scheduler.tick(await scheduler.store.schedules.ids("", sys.maxsize))
@@ -147,57 +204,119 @@ class Fog:
                 return results
 
     async def _wait_for_run(self, task_id: str, timeout: float) -> TaskResult:
-        # The submitter is notified only of tasks whose ids it has chosen. For others it polls once a second.
-        await eventually(lambda: self.store.result(task_id) is not None, f"the end of {task_id}", timeout)
+        # The submitter is notified only about task IDs that it generated. For other IDs, it polls once a second.
+        await eventually(lambda: self.store.result(task_id) is not None, f"the result of {task_id}", timeout)
         return await self.submitter.wait(task_id, timeout)
 
     def executor(self, tier: str = "light") -> Ref[Any]:
+        """Look up the executor of a tier.
+
+        Args:
+            tier: The name of the tier. Defaults to `light`.
+
+        Returns:
+            The executor's ref.
+        """
         return self.actors.ref(f"fogactors/tier-executor-{tier}/executor")
 
     async def load(self, tier: str = "light") -> Load:
+        """Query the current load of an executor.
+
+        Args:
+            tier: The name of the executor's tier. Defaults to `light`.
+
+        Returns:
+            The executor's running and waiting task counts, and its total and free capacity.
+        """
         return await self.executor(tier).ask(GetLoad())
 
     async def wait_idle(self, tier: str = "light", timeout: float = 5.0) -> None:
-        """Until an executor has nothing in hand and its whole size is free. Raises `AssertionError`."""
+        """Wait until an executor has no running or waiting tasks and all its capacity is free.
+
+        Args:
+            tier: The name of the executor's tier. Defaults to `light`.
+            timeout: The maximum wait in seconds. Defaults to 5.
+
+        Raises:
+            AssertionError: The executor was still busy after `timeout`.
+        """
 
         async def idle() -> bool:
             load = await self.load(tier)
             return load.running == load.waiting == 0 and load.free == load.size
 
         with anyio.move_on_after(timeout):
-            while not await idle():  # noqa: ASYNC110 - an executor tells of tasks, not of its books
+            while not await idle():  # noqa: ASYNC110 - executors emit no event when their load changes
                 await anyio.sleep(0.005)
             return
         raise AssertionError(f"the {tier} executor is not idle after {timeout:g} s: {await self.load(tier)}")
 
     async def stop(self) -> None:
-        """Stop all roles, as SIGTERM does: executors drain. Idempotent."""
+        """Stop all roles gracefully, as SIGTERM does, and let executors drain. Repeated calls have no effect."""
         with suppress(ActorDead):
             await self.actors.stop(self.actors.ref("fogactors"))
 
     def kill(self, role: str, reason: str = "killed by the test") -> int:
-        """End one role, e.g. `tier-executor-light`, as a crash of its process would: its connection is cut, and what an
-        executor had in hand is held against it. Raises `ValueError` when there is no connection of this name."""
+        """Simulate a crash of a role's process.
+
+        The role's broker connection is closed. For an executor, each unfinished attempt counts as a crash.
+
+        Args:
+            role: The name of the role's tree, such as `tier-executor-light`.
+            reason: The reason reported for the closed connection.
+
+        Returns:
+            The number of connections that were closed.
+
+        Raises:
+            ValueError: No connection has this name.
+        """
         cut = self.cut(role, reason)
         self.store.mark_crashed(f"{NODE}/{role.removeprefix('tier-executor-')}")
         return cut
 
     def cut(self, role: str, reason: str = "cut by the test") -> int:
-        """Cut the connection of one role. Its process lives, and connects again. Raises `ValueError`, as `kill`."""
+        """Close a role's broker connection. The role keeps running and reconnects.
+
+        Args:
+            role: The name of the role's tree, such as `tier-executor-light`.
+            reason: The reason reported for the closed connection.
+
+        Returns:
+            The number of connections that were closed.
+
+        Raises:
+            ValueError: No connection has this name.
+        """
         cut = self.broker.kill_connection(role, reason)
         if not cut:
             raise ValueError(
-                f"no connection is called {role!r}; they are named after their tree, e.g. tier-executor-light"
+                f"no connection is named {role!r}; use the name of a role's tree, such as tier-executor-light"
             )
         return cut
 
     def ready(self, queue: str) -> int:
-        """Messages that wait in a queue."""
+        """Count the messages that are ready for delivery in a queue.
+
+        Args:
+            queue: The name of the queue.
+
+        Returns:
+            The number of ready messages.
+        """
         return self.broker.depths()[queue].ready
 
     async def peek(self, queue: str) -> list[Delivery]:
-        """Return what waits in a queue or stands in the stream of dead letters, as it is. Costs each message of a
-        queue one delivery."""
+        """Read the messages in a queue or the dead-letter stream without removing them.
+
+        For a queue, this increments the delivery count of each message.
+
+        Args:
+            queue: The name of the queue or stream.
+
+        Returns:
+            The raw deliveries.
+        """
         deliveries: list[Delivery] = []
         offset = "first" if queue == DLQ_STREAM else None
         consumer = await self.bus.consume(queue, deliveries.append, prefetch=100_000, offset=offset)
@@ -228,23 +347,45 @@ async def fog(
     timings: Timings = DEFAULT_TIMINGS,
     **executor: Any,
 ) -> AsyncGenerator[Fog]:
-    """Start a system and stop it on leaving. `serve`: the tiers that have an executor. `executor`: fields of
-    `ExecutorConfig` for all of them. `wrap_bus` (by the role's name), `wrap_store`: what the roles get instead of the
-    plain clients. `broker_node`: the RabbitMQ node that beats with the heartbeat. `dlq`: what becomes of dead letters,
-    by their reason. `metrics`: how often a process reports, and where `metrics-sink` serves; without it neither
-    happens. `skip_delays=False`: delays take their time, or as long as the test wants, by `Fog.advance`.
-    `start`: the first time of day of the clock. `service`, `schedules`: for `Fog.run_schedules`.
-    `timings`: internal timeouts and intervals; by default those of production.
+    """Run a complete system in memory for the duration of an `async with` block.
 
-    A restart is allowed more often, and a pause is shorter, than a program would have it. Raises `AssertionError` on
-    leaving when failures are left that `Fog.fail_next` has armed.
+    Supervisors allow more restarts and use shorter pauses than in production.
+
+    Args:
+        tiers: The tiers to declare.
+        serve: The names of the tiers that get an executor. Defaults to `light` only.
+        roles: The roles to start. Defaults to `dlq-reaper` and `tier-executor`.
+        registry: The task registry. Defaults to the global registry.
+        wrap_bus: A function that receives a role's name and bus, and returns the bus that the role should use.
+        wrap_store: A function that receives the store client and returns the one that the roles should use.
+        heartbeat: The heartbeat settings.
+        broker_node: A function that returns the name of the RabbitMQ node to include in heartbeats.
+        dlq: The dead-letter policies for each failure reason.
+        metrics: The reporting interval and the address of `metrics-sink`. By default, metrics are disabled.
+        intensity: The restart limit of the roles. Defaults to 20 restarts in 5 seconds.
+        max_body: The maximum size in bytes of a message body published by a role. Defaults to 4 MiB.
+        skip_delays: Whether the clock skips delays automatically, which is the default. If false, delays elapse in
+            real time unless the test calls `Fog.advance`.
+        seed: The random seed for restart jitter.
+        start: The clock's initial date and time. Defaults to the current time.
+        service: The name of the service that owns `schedules`.
+        schedules: The schedule definitions for `Fog.run_schedules`.
+        timings: Internal timeouts and intervals. Defaults to the production values.
+        **executor: `ExecutorConfig` fields, which apply to all executors.
+
+    Yields:
+        The running system.
+
+    Raises:
+        ValueError: A role is unknown.
+        AssertionError: A failure injected with `Fog.fail_next` is still unused when the block exits.
     """
     unknown = [role for role in roles if role not in ROLES]
     if unknown:
-        raise ValueError(f"there is no role {unknown[0]!r}; there are: {', '.join(ROLES)}")
+        raise ValueError(f"unknown role {unknown[0]!r}; the roles are: {', '.join(ROLES)}")
     events = Events()
     Log().attach(events)
-    # Nobody else can know a name that this process does not: a mistyped one fails at once.
+    # There are no other workers that could run an unknown task, so a mistyped name fails immediately.
     executor = {"drain_s": 2.0, "help_after_s": 0.05, "help_grace_s": 0.2, "unknown_for_s": 0.0} | executor
     clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
@@ -260,7 +401,7 @@ async def fog(
         broker.declare(fog_topology(tuple(tier.name for tier in tiers)))
 
         def skip_for_rate(seconds: float) -> bool:
-            # An executor holds a task during a short wait, so the broker would never be at rest.
+            # An executor holds a task during a short wait, so the broker would never become idle.
             if not skip_delays or seconds > 2 * AHEAD_S:
                 return False
             clock.advance(seconds)
@@ -327,25 +468,25 @@ async def fog(
                 scheduler,
                 runs,
             )
-    # Outside of all that runs, and only where the test itself came to its end: the first error is the one to see.
+    # Check after shutdown, and only if the test succeeded, so that this error never hides an earlier one.
     if unused := failures.unused():
         summary = ", ".join(f"{count} of {name}" for name, count in unused.items())
-        raise AssertionError(f"failures that fail_next armed and no attempt met: {summary}")
+        raise AssertionError(f"failures injected with fail_next were never used: {summary}")
 
 
 def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
-    from fogactors.observe.metrics import serve_metrics  # Prometheus' library, for the tests that look at it
+    from fogactors.observe.metrics import serve_metrics  # Only tests that use metrics need the Prometheus client.
 
     return serve_metrics(config.host, config.port, reports)
 
 
 async def eventually(condition: Callable[[], object], what: str, timeout: float = 5.0) -> None:
-    """Poll until a condition is true. Prefer `EventRecorder.wait_for` if an event announces it.
+    """Poll until a condition is true. Prefer `EventRecorder.wait_for` if there is an event to wait for.
 
     Args:
         condition: A synchronous or asynchronous function without arguments.
         what: A description of the condition, for the error message.
-        timeout: The maximum wait, in seconds.
+        timeout: The maximum wait in seconds. Defaults to 5.
 
     Raises:
         AssertionError: The condition was still false after `timeout`.
@@ -355,4 +496,4 @@ async def eventually(condition: Callable[[], object], what: str, timeout: float 
         while not (await result if isawaitable(result := condition()) else result):  # noqa: ASYNC110
             await anyio.sleep(0.02 if isawaitable(result) else 0.005)
         return
-    raise AssertionError(f"not within {timeout:g} s: {what}")
+    raise AssertionError(f"timed out after {timeout:g} s waiting for: {what}")

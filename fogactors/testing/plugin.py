@@ -1,11 +1,13 @@
-"""The pytest plugin: the fixture `fogactors`, which runs services for one test.
+"""The pytest plugin, whose `fogactors` fixture runs services for the duration of a test.
+
+For example::
 
     async def test_an_order_is_charged(fogactors):
         system = await fogactors(shop)
         handle = await charge.submit("order-7", 1250)
         assert await handle.result(timeout=5) == "order-7: 12.50 paid"
 
-It needs a plugin that runs `async` tests, pytest-asyncio or anyio's own.
+The fixture requires a plugin that runs `async` tests, such as pytest-asyncio or the anyio plugin.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def fogactors(request: pytest.FixtureRequest) -> Callable[..., Awaitable[Fog]]:
-    """Run services in memory until the test ends: `await fogactors(shop)`. Takes the options of `Service.testing`."""
+    """Run services in memory until the test finishes.
+
+    Call `await fogactors(shop)` to start a service. Keyword arguments are passed to `Service.testing`.
+    """
     test: Callable[..., Awaitable[None]] = request.node.obj
     services = AsyncExitStack()
 
@@ -32,7 +37,7 @@ def fogactors(request: pytest.FixtureRequest) -> Callable[..., Awaitable[Fog]]:
         async with services:
             await test(*args, **kwargs)
 
-    # Around the test itself: its event loop may be closed before a fixture ends.
+    # Wrap the test function, because its event loop may be closed before fixture teardown runs.
     request.node.obj = run
 
     async def start(service: Any, **options: Any) -> Fog:

@@ -14,7 +14,9 @@ E = TypeVar("E")
 
 
 class EventRecorder:
-    """A list of all events of an actor system, in order.
+    """A recorder of all events in an actor system.
+
+    For example::
 
         async with ActorSystem() as system:
             recorder = EventRecorder(system)
@@ -23,7 +25,13 @@ class EventRecorder:
             await recorder.wait_for(ActorStarted, path="root/link", incarnation=2, timeout=1)
             assert not recorder.of(ChildStuck)
 
-    As a context manager, it ends its subscription on leaving.
+    When used as a context manager, the recorder unsubscribes on exit.
+
+    Args:
+        source: The actor system or event dispatcher to record.
+
+    Attributes:
+        events: The recorded events, in order.
     """
 
     def __init__(self, source: ActorSystem | Events) -> None:
@@ -40,7 +48,15 @@ class EventRecorder:
         self._unsubscribe()
 
     def of(self, kind: type[E], path: str | None = None) -> list[E]:
-        """Return the events of this type, by default for all paths."""
+        """Filter the recorded events.
+
+        Args:
+            kind: The event type.
+            path: The path of the actor. By default, events from all actors match.
+
+        Returns:
+            The matching events, in order.
+        """
         return [
             event
             for event in self.events
@@ -61,18 +77,21 @@ class EventRecorder:
         where: Callable[[E], bool] | None = None,
         **fields: Any,
     ) -> E:
-        """Return the `count`-th event that matches, and wait for it if necessary.
+        """Wait until `count` events match, including events that are already recorded.
 
         Args:
-            kind: the type of the event.
-            path: the path of its actor.
-            count: counted from 1.
-            timeout: seconds.
-            where: a condition for the event.
-            fields: values that the event's fields must equal.
+            kind: The event type.
+            path: The path of the actor. By default, events from all actors match.
+            count: The number of matches to wait for. Defaults to 1.
+            timeout: The maximum wait in seconds. Defaults to 5.
+            where: A predicate that the event must satisfy.
+            fields: Values that the event's fields must equal.
+
+        Returns:
+            The `count`-th matching event.
 
         Raises:
-            AssertionError: there was none in time; lists the events there were.
+            AssertionError: The timeout expired. The message lists the recorded events.
         """
         with anyio.move_on_after(timeout):
             while True:

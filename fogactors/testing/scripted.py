@@ -12,39 +12,53 @@ from msgspec import Struct
 
 from fogactors.core import Actor, ChildSpec, Exit, Stop, StopRequested
 
-# -- commands for a ScriptedChild: `await ref.tell(Crash())`. It returns any other message as the answer.
+# -- commands for a ScriptedChild, such as `await ref.tell(Crash())`. The child echoes any other message.
 
 
 class Crash(Struct, frozen=True):
-    """A command to raise `error`, or a `ScriptedError`."""
+    """A command that makes the child raise an exception.
+
+    Attributes:
+        error: The exception to raise. Defaults to a `ScriptedError`.
+    """
 
     error: Exception | None = None
 
 
 class Return(Struct, frozen=True):
-    """A command to end without a failure."""
+    """A command that makes the child exit normally."""
 
 
 class Hang(Struct, frozen=True):
-    """A command to handle this message for ever. Only a cancellation ends the child."""
+    """A command that makes the child block in its message handler until it is cancelled."""
 
 
 class IgnoreStop(Struct, frozen=True):
-    """A command to ignore stop requests. Only a cancellation ends the child."""
+    """A command that makes the child ignore stop requests, so that it must be cancelled."""
 
 
 class Shield(Struct, frozen=True):
-    """A command to ignore even cancellation, for some seconds or until `Script.release()`."""
+    """A command that makes the child block and ignore cancellation.
+
+    Attributes:
+        seconds: The maximum time to block. By default, the child blocks until `Script.release` is called.
+    """
 
     seconds: float = inf
 
 
 class ScriptedError(Exception):
-    """The error of a scripted child."""
+    """The default exception raised by a scripted child."""
 
 
 class LifecycleEntry(NamedTuple):
-    """An entry of the journal."""
+    """An entry in `Script.journal`.
+
+    Attributes:
+        what: The lifecycle event: `started`, `start failed` or `stopped`.
+        path: The child's path in the tree.
+        incarnation: The child's incarnation number.
+    """
 
     what: Literal["started", "start failed", "stopped"]
     path: str
@@ -52,18 +66,19 @@ class LifecycleEntry(NamedTuple):
 
     @property
     def id(self) -> str:
+        """The child's ID, which is the last component of its path."""
         return self.path.rpartition("/")[2]
 
 
 @dataclass(slots=True)
 class Behavior:
-    """The behaviour of a child in each incarnation. A test may change it at any time.
+    """The start and stop behavior of a scripted child. A test may change it at any time.
 
-    Args:
-        fail_starts: how many of the next starts fail.
-        start_takes_s: seconds in `on_start`.
-        stop_takes_s: seconds in `on_stop`.
-        error: raised by failed starts.
+    Attributes:
+        fail_starts: The number of upcoming starts that fail.
+        start_takes_s: Seconds to spend in `on_start`.
+        stop_takes_s: Seconds to spend in `on_stop`.
+        error: The exception class that a failed start raises.
     """
 
     fail_starts: int = 0
@@ -75,6 +90,8 @@ class Behavior:
 class Script:
     """A factory of scripted children, with a journal of their starts and stops.
 
+    For example::
+
         script = Script()
         tree = SupervisorSpec(id="root", children=(script.child("a"), script.child("b", restart="transient")))
         async with ActorSystem() as system:
@@ -84,8 +101,13 @@ class Script:
             ...
         assert script.ids("stopped") == ["b", "b", "a"]
 
-    Each id may be used once per test. `overlaps` lists the paths at which two incarnations existed at the same time,
-    which must never happen.
+    Each ID may be used only once per test.
+
+    Attributes:
+        journal: The starts and stops of all children, in order.
+        messages: The messages that the children received, excluding commands.
+        overlaps: The paths at which two incarnations existed at the same time. This list should always be empty.
+        alive: The number of live incarnations at each path.
     """
 
     def __init__(self) -> None:
@@ -97,7 +119,7 @@ class Script:
         self._released: anyio.Event | None = None
 
     def __getitem__(self, id: str) -> Behavior:  # noqa: A002
-        """Return the behaviour of the child `id`."""
+        """Return the behavior of the child with this ID."""
         return self._parts[id]
 
     def child(
@@ -109,16 +131,35 @@ class Script:
         stop_takes_s: float = 0.0,
         **spec: Any,
     ) -> ChildSpec:
-        """Return the spec of a scripted child. `spec` has further fields of `ChildSpec`."""
+        """Create the spec of a scripted child.
+
+        Args:
+            id: The child's ID.
+            fail_starts: The number of initial starts that fail.
+            start_takes_s: Seconds to spend in `on_start`.
+            stop_takes_s: Seconds to spend in `on_stop`.
+            **spec: Additional `ChildSpec` fields.
+
+        Returns:
+            The child's spec.
+        """
         part = self._parts[id] = Behavior(fail_starts, start_takes_s, stop_takes_s)
         return ChildSpec(id=id, factory=lambda: ScriptedChild(self, part), **spec)
 
     def ids(self, what: Literal["started", "start failed", "stopped"], start: int = 0) -> list[str]:
-        """Return the ids of all entries of this kind, from the entry `start` on."""
+        """List the children that have a given lifecycle event in the journal.
+
+        Args:
+            what: The lifecycle event.
+            start: The index of the first journal entry to consider. Defaults to 0.
+
+        Returns:
+            The child ID of each matching entry, in order.
+        """
         return [life.id for life in self.journal[start:] if life.what == what]
 
     def release(self) -> None:
-        """End all `Shield` commands."""
+        """Release all children that are blocked by a `Shield` command."""
         self._release_event().set()
 
     def __iter__(self) -> Iterator[LifecycleEntry]:
@@ -146,7 +187,14 @@ class Script:
 
 
 class ScriptedChild(Actor[Any]):
-    """An actor that obeys the commands above. `Script.child` makes its spec."""
+    """An actor that obeys the `Crash`, `Return`, `Hang`, `IgnoreStop` and `Shield` commands.
+
+    Use `Script.child` to create its spec.
+
+    Args:
+        script: The script that records the child's lifecycle.
+        part: The child's behavior.
+    """
 
     def __init__(self, script: Script, part: Behavior) -> None:
         self.script = script

@@ -1,1 +1,1 @@
-"""The console in the browser. It needs the extra `[web]`; begin reading at `server.py`."""
+"""The web console, which requires the `[web]` extra. Start reading at `server.py`."""

@@ -1,7 +1,7 @@
-"""The console's guard: logins, sessions, and the checks that every request passes before it reaches a page.
+"""Access control for the console: logins, sessions, and the checks that run before a request reaches a page.
 
-A forged request is recognized by the browser's own headers, `Sec-Fetch-Site` and `Origin`, as in Go's
-`http.CrossOriginProtection`. Unlike there, a request with neither is refused.
+Cross-site request forgery is detected from the browser's `Sec-Fetch-Site` and `Origin` headers, as in Go's
+`http.CrossOriginProtection`. Unlike Go, the console rejects requests that have neither header.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fogactors.config.settings import Settings
 SESSION_S: Final = 12 * 3600
 MAX_SESSIONS: Final = 1000
 MAX_FAILURES_PER_MINUTE: Final = 10
-"""Failed logins from one address, after which it must wait."""
+"""The number of failed logins per minute after which an address is rate limited."""
 UNGUESSABLE_LENGTH: Final = 24
 """Correct secrets at least this long bypass the rate limit, so clients at the same address cannot lock a user out."""
 
@@ -45,17 +45,17 @@ HEADERS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ConsoleUser:
-    """Somebody who has signed in."""
+    """A signed-in user."""
 
     name: str
     may_act: bool
 
 
 class Access:
-    """The logins of the settings, and their sessions. Sessions are in memory, so a restart ends them.
+    """The configured logins and their sessions. Sessions are kept in memory, so a restart signs everyone out.
 
     Attributes:
-        prefix: the path under which a proxy serves the console, such as `/fog`; empty without one.
+        prefix: The path under which a proxy serves the console, such as `/fog`, or an empty string.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -70,7 +70,7 @@ class Access:
 
     @property
     def has_logins(self) -> bool:
-        """Return whether anybody can sign in."""
+        """Whether at least one login is configured."""
         return bool(self._logins)
 
     def user(self, request: Request) -> ConsoleUser | None:
@@ -79,7 +79,7 @@ class Access:
         return user if time.time() < until else None
 
     def sign_in(self, request: Request, response: Response, name: str, password: str) -> None:
-        """Begin a session, and set its cookie. The token has an empty name. Raises `HTTPException`."""
+        """Start a session and set its cookie. For a token login, `name` is empty. Raises `HTTPException`."""
         address, now = request.client.host if request.client else "", time.time()
         expected, user = self._logins.get(name, ("", None))
         is_correct = hmac.compare_digest(password.encode(), expected.encode())
@@ -88,7 +88,7 @@ class Access:
             raise HTTPException(429, "too many failed logins; try again in a minute")
         if not is_correct or user is None:
             self._failures.append((address, now))
-            raise HTTPException(403, "the name or the password is wrong; for a token leave the name empty")
+            raise HTTPException(403, "incorrect name or password; to sign in with a token, leave the name empty")
         session = secrets.token_urlsafe(32)
         self._sessions[session] = (now + SESSION_S, user)
         if len(self._sessions) > MAX_SESSIONS:
@@ -99,11 +99,11 @@ class Access:
         )
 
     def sign_out(self, request: Request) -> None:
-        """End a request's session."""
+        """Delete a request's session."""
         self._sessions.pop(request.cookies.get(_cookie_name(request), ""), None)
 
     def guard(self, app: ASGIApp) -> ASGIApp:
-        """Return an application that passes only permitted requests on, and adds `HEADERS` to every response."""
+        """Wrap an application so that it receives only permitted requests, and add `HEADERS` to every response."""
 
         async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
             request = Request(scope)
@@ -116,7 +116,7 @@ class Access:
                     MutableHeaders(scope=message).update(HEADERS if user else {**HEADERS, "connection": "close"})
                 await send(message)
 
-            if f"{scope['path']}/".startswith(f"{self.prefix}/"):  # a proxy may pass the prefix on, or not
+            if f"{scope['path']}/".startswith(f"{self.prefix}/"):  # A proxy may or may not strip the prefix.
                 scope["path"] = scope["path"].removeprefix(self.prefix) or "/"
             await (self._rejection(request, user) or app)(scope, receive, send_with_headers)
 
@@ -126,7 +126,7 @@ class Access:
         path = request.scope["path"]
         if request.method not in ("GET", "HEAD"):
             if not self._is_same_origin(request):
-                return PlainTextResponse("the request comes from another site; behind a proxy set [console] url", 403)
+                return PlainTextResponse("cross-site request rejected; if you use a proxy, set [console] url", 403)
             if path not in ("/login", "/logout") and not (user and user.may_act):
                 return PlainTextResponse("only an operator may do this; go back and sign in", 403)
         elif "token" in request.query_params:

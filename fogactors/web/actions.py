@@ -1,7 +1,7 @@
 """The changes that an operator can make in the console.
 
-An action on a selection, or on all that match a filter, is a `BulkJob`. Its preview fixes the ids, so it never touches
-something that came later. It runs in the background, and goes on when its page is closed.
+An action on selected items, or on all items that match a filter, is a `BulkJob`. The IDs are fixed when the preview is
+created, so the job never affects items that appear later. It runs in the background, even if its page is closed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
 
 SHOWN: Final = 20
-"""Ids in a preview, and notes in a report."""
+"""The maximum number of IDs in a preview, and of notes in a report."""
 BATCH: Final = 100
 
 
@@ -36,9 +36,9 @@ class Subject:
     """A kind of item that actions apply to.
 
     Attributes:
-        noun: Its name in the preview.
+        noun: The name of an item in the preview.
         page: The path of the page that lists the items.
-        matching: Returns the ids of all items that match the page's filter.
+        matching: A function that returns the IDs of all items that match the page's filter.
     """
 
     noun: str
@@ -51,9 +51,10 @@ class Action:
     """An operation on many items.
 
     Attributes:
-        verb, effect: Its name and description in the preview.
-        subject: The kind of the items.
-        run: Applies it to some ids, and counts them in the job.
+        verb: The action's name in the preview.
+        subject: The kind of item that the action applies to.
+        effect: The action's description in the preview.
+        run: A function that applies the action to a batch of IDs and updates the job's counts.
     """
 
     verb: str
@@ -64,7 +65,7 @@ class Action:
 
 @dataclass(slots=True)
 class BulkJob:
-    """An action and its things. `ids`: those that are left. `notes`: why some were not done."""
+    """An action in progress. `ids` holds the remaining items, and `notes` explains why items were skipped or failed."""
 
     action: Action
     user: str
@@ -76,12 +77,12 @@ class BulkJob:
     notes: list[str] = field(default_factory=list[str])
 
     def note(self, text: str) -> None:
-        """Keep a note, if it is among the first."""
+        """Add a note, unless the job already has `SHOWN` notes."""
         if len(self.notes) < SHOWN:
             self.notes.append(text)
 
     async def run(self, monitor: Monitor) -> None:
-        """Work until no id is left, the state is changed, or a server fails."""
+        """Process IDs until none remain, the job is stopped, or a server fails."""
         try:
             while self.ids and self.state == "running":
                 await self.action.run(monitor, self, self.ids[:BATCH])
@@ -93,20 +94,20 @@ class BulkJob:
 
 
 async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -> BulkJob:
-    """Return a job that waits for its confirmation."""
+    """Return a job that is waiting for confirmation."""
     return BulkJob(action, user, ids, len(ids), {id_: await monitor.index.task(id_) for id_ in ids[:SHOWN]})
 
 
-# -- actions on many
+# -- Bulk actions
 
 
 async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
         row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
-        # The store forgets a result long before the history does, and would then take the cancellation.
+        # Results expire from the store long before they leave the history, and the store would then allow cancelling.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
-            job.note(f"{id_} has ended already: {row['state']}")
+            job.note(f"{id_} has already finished: {row['state']}")
             continue
         found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
         if found.state == "cancelled":
@@ -146,7 +147,7 @@ async def _command(command: Command, monitor: Monitor, job: BulkJob, ids: Sequen
         if replies and not replies[0].error:
             job.done += 1
         else:
-            job.note(f"{id_}: {replies[0].error if replies else 'it did not answer'}")
+            job.note(f"{id_}: {replies[0].error if replies else 'no reply'}")
 
 
 async def _on_schedules(
@@ -183,7 +184,7 @@ async def _schedules(monitor: Monitor, _: Query) -> list[str]:
 
 _OPEN: Final = [state for state in STATES if state not in FINAL_STATES]
 _replay: Final = partial(_on_dead_letters, Operator.replay)
-_REPLAYED: Final = "Each goes back to its queue, with all its attempts."
+_REPLAYED: Final = "Each message will be requeued with its attempt count reset."
 
 _OPEN_TASKS: Final = Subject("task", "/tasks", partial(_tasks, _OPEN))
 _FAILED_TASKS: Final = Subject("failed task", "/tasks", partial(_tasks, FAILURES))
@@ -193,50 +194,50 @@ _EXECUTORS: Final = Subject("executor", "/workers", _executors)
 _SCHEDULES: Final = Subject("schedule", "/schedules", _schedules)
 
 ACTIONS: Final = {
-    "cancel": Action("Cancel", _OPEN_TASKS, "Queued tasks do not run, and running ones are stopped.", _cancel),
+    "cancel": Action("Cancel", _OPEN_TASKS, "Queued tasks will not run, and running tasks will be stopped.", _cancel),
     "replay-tasks": Action("Replay", _FAILED_TASKS, _REPLAYED, _replay),
     "replay": Action("Replay", _DEAD_LETTERS, _REPLAYED, _replay),
     "purge": Action(
         "Purge",
         _DEAD_LETTERS,
-        "A purged letter can never be replayed. Its task stays in the history as failed.",
+        "A purged dead letter can never be replayed. Its task remains in the history as failed.",
         partial(_on_dead_letters, Operator.purge),
     ),
     "pause-queues": Action(
         "Pause",
         _QUEUES,
-        "Running tasks finish. All others wait until the queue is resumed.",
+        "Running tasks will finish. All other tasks will wait until the queue is resumed.",
         partial(_pause_queues, paused=True),
     ),
     "resume-queues": Action(
-        "Resume", _QUEUES, "Executors take their tasks again.", partial(_pause_queues, paused=False)
+        "Resume", _QUEUES, "Executors will consume these queues again.", partial(_pause_queues, paused=False)
     ),
     "pause": Action(
         "Pause",
         _EXECUTORS,
-        "Running tasks finish, and no others start until a resume or a restart.",
+        "Running tasks will finish. No new tasks will start until the executor is resumed or restarted.",
         partial(_command, "pause"),
     ),
-    "resume": Action("Resume", _EXECUTORS, "They take tasks again.", partial(_command, "resume")),
+    "resume": Action("Resume", _EXECUTORS, "The executors will accept tasks again.", partial(_command, "resume")),
     "run-schedules": Action(
-        "Run", _SCHEDULES, "Each gets one extra run now.", partial(_on_schedules, ScheduleClient.run)
+        "Run", _SCHEDULES, "Each schedule will get one extra run now.", partial(_on_schedules, ScheduleClient.run)
     ),
     "pause-schedules": Action(
-        "Pause", _SCHEDULES, "Due times get no runs until a resume.", partial(_on_schedules, ScheduleClient.pause)
+        "Pause", _SCHEDULES, "Schedules will not run until resumed.", partial(_on_schedules, ScheduleClient.pause)
     ),
     "resume-schedules": Action(
-        "Resume", _SCHEDULES, "Each goes on with its next due time.", partial(_on_schedules, ScheduleClient.resume)
+        "Resume", _SCHEDULES, "Schedules will run when next due.", partial(_on_schedules, ScheduleClient.resume)
     ),
 }
 
 
-# -- forms
+# -- Forms
 
 _TYPES: Final[dict[Kind, Any]] = {"text": str, "integer": int, "number": float, "boolean": bool, "json": Any}
 
 
 def _check(parameters: Sequence[ParameterInfo], args: dict[str, Raw]) -> None:
-    """Raise `ConfigError` for wrong names and plain types. Only the executor knows the other types."""
+    """Validate argument names and primitive types, and raise `ConfigError`. Only executors can check other types."""
     for name in args.keys() - {each.name for each in parameters}:
         raise ConfigError(f"the task has no argument {name!r}; remove it")
     for each in parameters:
@@ -250,17 +251,17 @@ def _check(parameters: Sequence[ParameterInfo], args: dict[str, Raw]) -> None:
 
 
 async def edit(monitor: Monitor, user: str, form: Query) -> str:
-    """Change the arguments of a dead letter's task, and replay it if the form says so. Return its id.
+    """Change the arguments of a dead-lettered task, replay it if the form requests that, and return its ID.
 
     Raises:
-        ConfigError: the arguments do not fit, or the letter has changed since the form was shown.
-        FogError: the broker or the store failed.
+        ConfigError: The arguments are invalid, or the dead letter has changed since the form was shown.
+        FogError: The broker or the store failed.
     """
     operator = _operator(monitor, user, full_wait_s=0)
     signatures = await monitor.signatures()
     entry = await operator.get(form.get("id", ""))
     if (entry.state, f"{entry.generation}.{entry.revision}") != ("parked", form.get("version")):
-        raise ConfigError(f"dead letter {entry.id!r} was replayed or edited meanwhile; nothing was changed")
+        raise ConfigError(f"dead letter {entry.id!r} was replayed or edited concurrently; nothing was changed")
     dead_letter = await operator.read(entry)
     task = task_of(dead_letter)
     try:
@@ -270,22 +271,22 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
     except BAD_VALUE as error:
         raise ConfigError(f"cannot use these arguments: {reason(error)}") from None
     known = [each for each in signatures.values() if each.name == task.name]
-    if len(known) == 1:  # otherwise no worker runs, or two services use this name
+    if len(known) == 1:  # Otherwise, no worker is running or two services use this name.
         _check(known[0].parameters, by_name)
     await operator.save(entry, new, replay=bool(form.get("replay")))
     return new.id
 
 
 async def submit(monitor: Monitor, user: str, form: Query) -> str:
-    """Submit a task from the form of its signature, and return its id.
+    """Submit a task from the form generated for its signature, and return the task ID.
 
     Raises:
-        ConfigError: no running executor knows the task, or the arguments do not fit.
-        FogError: what `Submitter.submit_raw` raises.
+        ConfigError: No running executor has the task registered, or the arguments are invalid.
+        FogError: `Submitter.submit_raw` failed.
     """
     task = (await monitor.signatures()).get(form.get("task", ""))
     if task is None:
-        raise ConfigError("no running worker knows this task; start one")
+        raise ConfigError("no running worker has this task registered; start a worker that does")
     args: dict[str, Raw] = {}
     for each in task.parameters:
         if text := form.get(f"arg.{each.name}"):

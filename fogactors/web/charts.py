@@ -1,4 +1,4 @@
-"""The data of the overview's charts. The browser draws them with uPlot."""
+"""The data for the charts on the overview page. The browser draws them with uPlot."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ POINTS: Final = 90
 
 
 class Chart(Struct, frozen=True):
-    """Lines over time: Unix times, and for each label a value at each time; `None`: unknown."""
+    """A time series chart. `lines` maps each label to one value per Unix time in `times`, or `None` if unknown."""
 
     title: str
     unit: str
@@ -36,11 +36,11 @@ async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
         return [found.get(time) for time in times]
 
     def counts(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
-        # Before the history begins, nothing is known.
+        # Counts from before the start of the history are unknown, not zero.
         return [it or (0 if time >= known_since else it) for time, it in zip(times, values(column, rows), strict=True)]
 
     def rates(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
-        # The last step is not over, and would look like a drop.
+        # Omit the last interval, which is incomplete and would look like a drop.
         return [*(count and count / step_s for count in counts(column, rows)[:-1]), None]
 
     lengths = {int(at) // step_s * step_s: queues for at, queues in monitor.lengths if at >= times[0]}
@@ -54,10 +54,10 @@ async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
     used = sorted({row["key"] for row in tiers if row["runs"]})[:CHARTED] or ["all tiers"]
     by_tier = {tier: rates("runs", (row for row in tiers if row["key"] == tier)) for tier in used}
     return [
-        Chart("Waiting in queues", "messages", times, waiting),
-        Chart("Throughput", "tasks a second", times, {"succeeded": rates("succeeded")}),
+        Chart("Queue length", "messages", times, waiting),
+        Chart("Throughput", "tasks per second", times, {"succeeded": rates("succeeded")}),
         Chart("Failures", f"attempts in {step_s} s", times, {"retried": counts("retried"), "failed": counts("failed")}),
-        Chart("Wait of ended tasks", "seconds", times, {"mean": values("wait_s"), "longest": values("max_wait_s")}),
+        Chart("Wait time", "seconds", times, {"mean": values("wait_s"), "longest": values("max_wait_s")}),
         Chart("Run time", "seconds", times, {"mean": values("run_s"), "longest": values("max_run_s")}),
-        Chart("Tiers", "attempts a second", times, by_tier),
+        Chart("Tiers", "attempts per second", times, by_tier),
     ]

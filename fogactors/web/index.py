@@ -1,7 +1,7 @@
 """The console's searchable copy of the history, in a temporary SQLite database.
 
-It is built from the store's log alone, so the console keeps nothing and any number of them may run. Times are Unix
-times. Queries run in a thread: in `fogactors up` the broker shares the event loop.
+The index is built entirely from the store's log, so consoles are stateless and any number of them can run. All times
+are Unix times. Queries run in a thread, because in `fogactors up` the broker shares the event loop.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ T = TypeVar("T")
 Row = sqlite3.Row
 
 ROWS: Final = 50
-"""Rows of one page."""
+"""The number of rows per page."""
 WORDS: Final = 8
 BUCKET_S: Final = 5
 TOTALS_S: Final = 24 * 3600
-"""The resolution and the length of the charts."""
+"""The resolution and the time span of the charts, in seconds."""
 FINE_S: Final = 4000
 COARSE_S: Final = 240
-"""Totals that are older than the first get this resolution, which is that of the chart of six hours."""
+"""Totals older than `FINE_S` are merged to this resolution, which matches the six-hour chart."""
 SETTLE_S: Final = 30.0
-"""Seconds in which the history and the broker's statistics learn of a change."""
+"""Seconds to allow for a change to appear in the history and the broker's statistics."""
 
 FINAL_STATES: Final[tuple[str, ...]] = get_args(TaskState)
 FAILURES: Final = ("failed", "expired", "worker_lost")
@@ -65,7 +65,8 @@ CREATE TABLE totals (
 ) WITHOUT ROWID;
 """
 
-# Records of several processes arrive in any order. The newest generation wins, in it an end, then the latest record.
+# Records from different processes arrive in any order. Prefer the newest generation, then a final state, then the
+# latest timestamp.
 _PUT_TASK: Final = """
 INSERT INTO tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 ON CONFLICT DO UPDATE SET (position, generation, rank, at, state, attempt, worker, due, started, error, args, value)
@@ -97,7 +98,7 @@ total(count) FILTER (WHERE state IN ('retrying', 'crashed')) AS retried, total(r
 sum(wait_s) / sum(runs) AS wait_s, max(max_wait_s) AS max_wait_s,
 sum(run_s) / sum(runs) AS run_s, max(max_run_s) AS max_run_s
 """
-# No executor names a flow as running. It runs while one of its steps has not ended, or has just ended.
+# Executors do not report flows as running. A flow is running while one of its steps is unfinished or has just finished.
 _RUNNING_FLOWS: Final = f"""
 SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') AND id GLOB '*{FLOW}'
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
@@ -106,19 +107,19 @@ _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 
 
 class Paged(Struct, frozen=True, omit_defaults=True):
-    """The query of a link to one page of a list."""
+    """The URL query that selects one page of a list."""
 
     page: Annotated[int, Meta(ge=1, le=10_000)] = 1
 
 
 class TaskFilter(Paged, frozen=True):
-    """A search for tasks, as the query of a link has it.
+    """A task search, parsed from a URL query.
 
     Attributes:
-        q: words that must all be in the id, name, arguments, error, worker or trace. `key=value` is an argument with
-            exactly this value, and `-word` excludes.
-        name, queue: patterns, with `*` for any text.
-        since, until: of the last change, as `moment` reads them.
+        q: Words that must all appear in the ID, name, arguments, error, worker or trace. `key=value` matches an
+            argument with exactly that value, and `-word` excludes tasks that contain the word.
+        name, queue: Patterns in which `*` matches any text.
+        since, until: Bounds on the time of the last change, in a format that `moment` accepts.
     """
 
     q: Annotated[str, Meta(max_length=200)] = ""
@@ -131,7 +132,7 @@ class TaskFilter(Paged, frozen=True):
     sort: Literal["newest", "oldest", "longest"] = "newest"
 
     def where(self, now: float) -> tuple[str, list[Any]]:
-        """Return the condition in SQL and its values. Raises `ConfigError` for an invalid time."""
+        """Return the SQL condition and its parameters. Raises `ConfigError` for an invalid time."""
         given = {
             "name GLOB ?": self.name,
             "queue GLOB ?": self.queue,
@@ -142,7 +143,7 @@ class TaskFilter(Paged, frozen=True):
         }
         terms, values = [term for term in given if given[term] != ""], [each for each in given.values() if each != ""]
         if len(words := self.q.split()) > WORDS:
-            raise ConfigError(f"the search has too many words; use at most {WORDS}")
+            raise ConfigError(f"the search has {len(words)} words; use at most {WORDS}")
         for word in words:
             excludes = word.startswith("-") and word != "-"
             either, texts = _condition(word[excludes:])
@@ -152,7 +153,7 @@ class TaskFilter(Paged, frozen=True):
 
 
 def _condition(word: str) -> tuple[str, list[str]]:
-    """Return the SQL and the values that find one word of a search."""
+    """Return the SQL condition and the parameters that match one search word."""
     key, _, value = word.partition("=")
     if key.isidentifier() and value:
         pairs = [f'"{key}":{each}' for each in (msgspec.json.encode(value).decode(), f"{value},", f"{value}}}")]
@@ -178,7 +179,8 @@ class Index:
     """The tasks and attempts of the history.
 
     Attributes:
-        first, position: the positions of the oldest chunk of the log, and of the last one that was added.
+        first: The position of the oldest chunk in the log.
+        position: The position of the last chunk that was added to the index.
     """
 
     def __init__(self, redactor: Redactor) -> None:
@@ -191,7 +193,7 @@ class Index:
         self.position = 0
 
     async def close(self) -> None:
-        """Delete the file."""
+        """Close the database, which deletes its temporary file."""
         self._db.interrupt()
         await anyio.to_thread.run_sync(self._db.close, limiter=self._turn)
 
@@ -205,10 +207,10 @@ class Index:
     async def _rows(self, query: str, *values: Any) -> list[Row]:
         return await self._run(lambda: self._db.execute(query, values).fetchall())
 
-    # -- changes
+    # -- Updates
 
     async def add(self, page: Page, now: float) -> None:
-        """Add the next page of the log, and forget what the log has lost."""
+        """Add the next page of the log, and delete records that the log no longer contains."""
         await self._run(lambda: self._add(page, now))
         self.first = page.first
         self.position = page.chunks[-1][0] if page.chunks else self.position
@@ -228,7 +230,7 @@ class Index:
 
     def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
         rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1
-        at = min(it.at.timestamp(), position / 1e6)  # a wrong clock must not keep a task at the top
+        at = min(it.at.timestamp(), position / 1e6)  # A fast clock must not pin a task to the top of the list.
         due, started = it.due and it.due.timestamp(), it.started and it.started.timestamp()
         return (
             *(it.id, it.name, it.queue, it.parent, it.traceparent or "", it.created.timestamp(), position),
@@ -237,19 +239,21 @@ class Index:
         )
 
     async def mark_cancelled(self, generations: Mapping[str, int]) -> None:
-        """Show queued tasks as cancelled, by id. Their records are written only when they reach an executor."""
+        """Mark queued tasks as cancelled. The history records a cancellation only when the task reaches an executor."""
         query = "UPDATE tasks SET state = 'cancelled', rank = 2 WHERE id = ? AND generation <= ? AND rank < 2"
         await self._run(lambda: self._db.executemany(query, generations.items()))
 
     async def compare(
         self, now: float, running: Collection[str], crowded: Collection[str], empty: Collection[str]
     ) -> None:
-        """Mark tasks as `unknown` that are not where their last record says: a killed process loses its last records.
+        """Mark tasks as `unknown` if their last record contradicts the live state.
+
+        This happens when a process is killed before it writes its last records.
 
         Args:
-            running: the tasks that executors name as running.
-            crowded: the executors that run more tasks than they name.
-            empty: the queues for which no task waits.
+            running: The IDs of the tasks that executors report as running.
+            crowded: The executors that are running more tasks than they list in their replies.
+            empty: The queues that have no waiting tasks.
         """
         unknown = "UPDATE tasks SET state = 'unknown' WHERE rank < 2 AND max(at, ifnull(due, 0)) < ?"
         before = now - SETTLE_S
@@ -260,7 +264,7 @@ class Index:
         await self._rows(f"{unknown} AND {waits}", before, _array(empty))
         await self._rows(f"UPDATE tasks SET state = 'running' WHERE state = 'unknown' AND id {_AMONG}", ids)
 
-    # -- questions
+    # -- Queries
 
     async def search(self, wanted: TaskFilter, now: float) -> list[Row]:
         """Return one page of the tasks that match."""
@@ -271,13 +275,13 @@ class Index:
         return await self._rows(query, now, *values, (wanted.page - 1) * ROWS)
 
     async def counts(self, wanted: TaskFilter, now: float) -> dict[str, int]:
-        """Return how many tasks match in each state, whichever state the filter names."""
+        """Return the number of matching tasks in each state, ignoring the filter's own state."""
         where, values = msgspec.structs.replace(wanted, state="").where(now)
         rows = await self._rows(f"SELECT state, count(*) FROM tasks WHERE {where} GROUP BY state", *values)
         return {row[0]: row[1] for row in sorted(rows, key=lambda row: STATES.index(row[0]))}
 
     async def ids(self, wanted: TaskFilter, now: float, states: Sequence[str]) -> list[str]:
-        """Return the ids of all tasks that match and have one of these states, oldest first."""
+        """Return the IDs of all matching tasks that are in one of `states`, oldest first."""
         where, values = wanted.where(now)
         query = f"SELECT id FROM tasks WHERE {where} AND state {_AMONG} ORDER BY at"
         return await self._run(lambda: [id_ for (id_,) in self._db.execute(query, (*values, _array(states)))])
@@ -292,14 +296,14 @@ class Index:
         return list({row["started"] or row["at"]: row for row in reversed(rows)}.values())
 
     async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
-        """Return counts, waits and run times, for each `key` of `by` and each `time` of `step_s` seconds."""
+        """Return counts, wait times and run times, grouped by the column `by` and by intervals of `step_s` seconds."""
         query = f"SELECT {by} AS key, at / ? * ? AS time, {_SUMS} FROM totals WHERE at >= ? GROUP BY key, time"
         return await self._rows(query, step_s, step_s, since)
 
 
 def _attempt_row(position: int, it: Record) -> tuple[Any, ...]:
     started = it.started and it.started.timestamp()
-    # A replay keeps the time of the first submit, so its wait is unknown.
+    # A replay keeps the original submission time, so its wait time is unknown.
     ready = it.due or (it.started if it.generation else None) or it.created
     wait_s = started and max(0.0, started - ready.timestamp())
     return (

@@ -1,4 +1,4 @@
-"""The console's view of an installation. It asks in the background, so that no page waits for a server that is down."""
+"""The console's view of an installation. It polls in the background, so that an unavailable server blocks no page."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ from fogactors.wire.codec import decode
 
 WATCHED_S: Final = 1.0
 UNWATCHED_S: Final = 15.0
-"""Seconds between two questions while a page is open, and while none is."""
+"""The polling intervals in seconds while a page is open and while no page is open."""
 CATCH_UP_S: Final = 0.4
-"""Seconds that a page waits for the index. Then it says that the history is still being read."""
+"""Seconds that a page waits for the index before it reports that the history is still loading."""
 CHARTED: Final = 5
-"""The longest queues, whose lengths are kept for the chart."""
+"""How many of the longest queues have their lengths recorded for the chart."""
 
 
 class DeadLetterFilter(Paged, frozen=True):
-    """A search for dead letters, as the query of a link has it. `q`: text in the id or in the error."""
+    """A dead letter search, parsed from a URL query. `q` is text to find in the ID or the error."""
 
     q: Text = ""
     name: Text = ""
@@ -53,7 +53,7 @@ class DeadLetterFilter(Paged, frozen=True):
     since: Text = ""
 
     def selection(self, now: float) -> Selection:
-        """Return the same as a `Selection`. Raises `ConfigError` for an invalid time."""
+        """Convert the filter to a `Selection`. Raises `ConfigError` for an invalid time."""
         return Selection(
             reasons=frozenset({self.reason} if self.reason else ()),
             task=self.name or None,
@@ -66,25 +66,25 @@ class DeadLetterFilter(Paged, frozen=True):
 
 @dataclass(slots=True)
 class DeadLetterPage:
-    """One page of dead letters, newest first, and how many match in each queue."""
+    """One page of dead letters, newest first, and the number of matches in each queue."""
 
     rows: list[DeadLetterEntry] = field(default_factory=list[DeadLetterEntry])
     by_queue: Counter[str | None] = field(default_factory=Counter[str | None])
 
 
 class Monitor:
-    """The last answers of the broker, the store and the executors.
+    """The latest state reported by the broker, the store and the executors.
 
     Args:
-        is_guest: whether it runs inside `fogactors up`. Then it asks nothing before the first page is opened, and reads
-            the history only while one is open: that would take time from the broker.
+        is_guest: Whether the console runs inside `fogactors up`. If so, it avoids slowing down the broker: polling
+            starts when the first page is opened, and the history is read only while a page is open.
 
     Attributes:
-        snapshot: the same that `fogactors status` shows; `None` until the first answer.
-        executors: the node, role and answer of each.
-        lengths: Unix times, with the messages that waited in the longest queues.
-        changes: Unix times, with what happened to the broker and the store; newest first.
-        errors: why a part of the view is out of date, by the name of the part.
+        snapshot: The data that `fogactors status` shows, or `None` until the first poll completes.
+        executors: The node, role and inspection reply of each executor.
+        lengths: The lengths of the longest queues over time, each with its Unix time.
+        changes: The state changes of the broker and the store, each with its Unix time, newest first.
+        errors: The reason why each outdated part of the view could not be updated, keyed by the part's name.
     """
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, *, is_guest: bool) -> None:
@@ -118,7 +118,7 @@ class Monitor:
 
     @property
     def queues(self) -> tuple[QueueState, ...]:
-        """All queues; none while the broker is unavailable."""
+        """All queues, or an empty tuple while the broker is unavailable."""
         return self.snapshot.queues.queues if self.snapshot and self.snapshot.queues else ()
 
     @property
@@ -126,7 +126,7 @@ class Monitor:
         return anyio.current_time() < self._watched_until
 
     async def watch(self) -> None:
-        """Note that a page is open. If none was, wait a moment for the newest history."""
+        """Record that a page is open. If no page was open before, wait briefly for the history to catch up."""
         was_watched, self._watched_until = self._is_watched, anyio.current_time() + UNWATCHED_S
         if not was_watched:
             self._wake.set()
@@ -134,10 +134,10 @@ class Monitor:
             with anyio.move_on_after(CATCH_UP_S):
                 await self.caught_up.wait()
 
-    # -- in the background
+    # -- Background polling
 
     async def run(self) -> None:
-        """Keep the view up to date until this is cancelled."""
+        """Keep the view up to date until cancelled."""
         if self._is_guest and not self._is_watched:
             await self._wake.wait()
         async with anyio.create_task_group() as loops:
@@ -152,7 +152,7 @@ class Monitor:
             try:
                 await read()
                 self.errors.pop(part, None)
-            except* (FogError, sqlite3.OperationalError) as errors:  # the second for a full disk
+            except* (FogError, sqlite3.OperationalError) as errors:  # SQLite raises this error if the disk is full.
                 self.errors[part] = str(leaves(errors)[0])
             with anyio.move_on_after(WATCHED_S if self._is_watched else UNWATCHED_S):
                 await self._wake.wait()
@@ -166,7 +166,7 @@ class Monitor:
             if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
                 self.lengths.pop()
             self.lengths.append((now, dict(waiting.most_common(CHARTED))))
-        with suppress(StoreError):  # the facts say so
+        with suppress(StoreError):  # The snapshot reports store errors.
             self.leader = None if snapshot.store.error else await self.store.holder(CLUSTER_MASTER)
         states = {
             "the broker": "unavailable" if snapshot.broker.error else "available",
@@ -183,7 +183,7 @@ class Monitor:
 
     async def _follow_cluster(self) -> None:
         while True:
-            with suppress(StoreError):  # the facts say so
+            with suppress(StoreError):  # The snapshot reports store errors.
                 async with self.store.listen(EVENTS_CHANNEL) as notifications:
                     async for notification in notifications:
                         with suppress(WireError):
@@ -193,7 +193,7 @@ class Monitor:
             await anyio.sleep(WATCHED_S)
 
     async def _ask(self, command: Command, reply_type: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
-        """Return the node, role and answer of each executor, without answers that cannot be read."""
+        """Return the node, role and reply of each executor, skipping replies that cannot be decoded."""
         found: list[tuple[str, str, Any]] = []
         for reply in await self.commands.ask(command, enough=enough):
             with suppress(*BAD_VALUE):
@@ -213,7 +213,7 @@ class Monitor:
                 return
 
     async def _compare(self) -> None:
-        if anyio.current_time() >= self._cancellations_at:  # seldom, because there may be 100,000
+        if anyio.current_time() >= self._cancellations_at:  # Read cancellations rarely, because there may be 100,000.
             self._cancellations_at = anyio.current_time() + UNWATCHED_S
             await self.index.mark_cancelled(await self.store.cancelled())
         if self.errors or self.snapshot is None or self.snapshot.queues is None:
@@ -227,12 +227,12 @@ class Monitor:
             empty=[] if self.snapshot.queues.delayed else [each.name for each in self.queues if each.is_idle],
         )
 
-    # -- for single pages
+    # -- Queries for individual pages
 
     async def dead_letters(self, wanted: DeadLetterFilter) -> DeadLetterPage:
         """Return a page of dead letters. Raises `StoreError`, `ConfigError`."""
         selection = wanted.selection(self.now())
-        # The whole index is read, so an answer serves until the index changes.
+        # A query scans the whole index, so its result is cached until the index changes.
         key = (wanted, await self.store.dlq.position(), self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._dead_letters:
@@ -245,7 +245,7 @@ class Monitor:
             return self._dead_letters[key]
 
     async def signatures(self) -> dict[str, Signature]:
-        """Return the tasks that running executors know, by `service/name`. Raises `BusError`."""
+        """Return the task signatures of the running executors, keyed by `service/name`. Raises `BusError`."""
         until, known = self._signatures
         if not known or anyio.current_time() >= until:
             expected = sum(role.startswith("tier-executor") for _, role, _ in self.executors)

@@ -1,4 +1,4 @@
-"""The pages that only read: each function returns the values for the template of its name."""
+"""The read-only pages. Each function returns the values for the template with the same name."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ View = Callable[[Monitor, Query], Awaitable[Values]]
 
 WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
 STORE_S: Final = 1.0
-"""Time for the store on pages that are of use without it."""
+"""The timeout for store queries on pages that are still useful without the store."""
 BODY_BYTES: Final = 65_536
-"""Bytes of a dead letter that are shown. Longer arguments cannot be edited here."""
+"""The maximum number of bytes shown of a dead letter. Longer arguments cannot be edited in the console."""
 
 
 def parsed(query: Query, kind: type[T]) -> T:
-    """Return the query of a link as a filter. Raises `ConfigError`."""
+    """Parse a URL query into a filter. Raises `ConfigError`."""
     try:
         return msgspec.convert({key: value for key, value in query.items() if value}, kind, strict=False)
     except msgspec.ValidationError as error:
@@ -63,12 +63,12 @@ async def tasks(monitor: Monitor, query: Query) -> Values:
 async def task(monitor: Monitor, query: Query) -> Values:
     id_, index, now = query.get("id", ""), monitor.index, monitor.now()
     if not id_:
-        raise HTTPException(404, "the link names no task")
+        raise HTTPException(404, "the link has no task ID")
     row, children = await index.task(id_), TaskFilter(parent=id_, sort="oldest")
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
         letter = await monitor.store.dlq.get(id_)
-        if row is None or row["state"] not in FINAL_STATES:  # the record of its end may be late, or lost
+        if row is None or row["state"] not in FINAL_STATES:  # The task's final history record may be late or lost.
             result = await monitor.store.result(id_)
     return {
         "id": id_,
@@ -113,7 +113,7 @@ async def letter(monitor: Monitor, query: Query) -> Values:
         shown = monitor.redactor.shown(its.name, bytes(its.args)[:BODY_BYTES])
         values["args" if len(its.args) <= BODY_BYTES else "body"] = shown
     except WireError:
-        if found.content_type.startswith("application/json"):  # values cannot be hidden in other formats
+        if found.content_type.startswith("application/json"):  # Other formats cannot be redacted.
             values["body"] = monitor.redactor.shown(found.name or "", found.body[:BODY_BYTES])
     return values
 

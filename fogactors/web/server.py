@@ -1,7 +1,7 @@
-"""The role `console`: an actor that serves the pages, beside a link to the broker.
+"""The `console` role: an actor that serves the pages, alongside a link to the broker.
 
-`monitor` collects what the pages show, and `index` makes the history searchable. `site` routes the requests that
-`access` lets in: to `pages`, which read, and to `actions`, which change something.
+`monitor` collects the data that the pages show, and `index` makes the history searchable. `access` checks each request,
+and `site` routes it either to `pages`, which only read data, or to `actions`, which make changes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from fogactors.web.site import ConsoleApp
 
 TREE: Final = "web"
 CLOSE_S: Final = 2
-"""Seconds that requests get to finish at a stop."""
+"""Seconds that requests are given to finish during shutdown."""
 CONNECT_S: Final = 3.0
 MAX_ANONYMOUS_BYTES: Final = 32 * 1024
 """The maximum number of bytes read before a login: enough for the largest headers and the login form."""
@@ -43,7 +43,7 @@ MAX_ANONYMOUS_BYTES: Final = 32 * 1024
 class _Server(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Generator[None]:
-        yield  # the program handles them
+        yield  # The program handles signals itself.
 
     def create_protocol(self, on_login: Callable[[], None]) -> asyncio.Protocol:
         """Return the protocol for one connection. Its requests find `on_login` in their `state`."""
@@ -52,7 +52,7 @@ class _Server(uvicorn.Server):
 
 
 class LinkStarter(Actor[Any]):
-    """An actor that adds the link to its supervisor once there is a broker: the first start of a link must succeed."""
+    """An actor that starts the link once the broker is reachable, because a link's first start must succeed."""
 
     def __init__(self, bus: Bus, link: SupervisorSpec) -> None:
         self._bus = bus
@@ -60,7 +60,7 @@ class LinkStarter(Actor[Any]):
 
     async def run(self) -> None:
         while not self.ctx.stop_requested:
-            with suppress(BusError):  # the pages say why
+            with suppress(BusError):  # The pages report broker errors.
                 await self._bus.open(timeout=CONNECT_S)
                 await self.ctx.system.ref(TREE).ask(StartChild(self._link), timeout=self._link.start_s)
                 return
@@ -69,7 +69,7 @@ class LinkStarter(Actor[Any]):
 
 
 class WebConsole(Actor[Any]):
-    """The web server. It does not restart with the link: it is needed most while the broker is unavailable."""
+    """The web server. It is not restarted with the link, because it is needed most while the broker is unavailable."""
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, listener: socket.socket, *, is_guest: bool) -> None:
         self._monitor = Monitor(settings, bus, store, is_guest=is_guest)
@@ -95,7 +95,7 @@ class WebConsole(Actor[Any]):
             ws="none",
             log_config=None,
             log_level="error",
-            access_log=False,  # searches have arguments in them
+            access_log=False,  # Search URLs can contain task arguments.
             server_header=False,
             proxy_headers=False,
             timeout_graceful_shutdown=CLOSE_S,
@@ -123,16 +123,16 @@ class WebConsole(Actor[Any]):
 
 @asynccontextmanager
 async def serving_console(program: Program, settings: Settings, *, is_guest: bool) -> AsyncGenerator[str]:
-    """Run the console in a program. Yields its URL.
+    """Run the console in a program, and yield its URL.
 
     If no login is configured, a token is generated and included in the URL. A configured token is never included.
 
     Args:
-        settings: name the broker and the store as another process would reach them.
-        is_guest: whether it runs inside `fogactors up`, which takes a free port if the default one is in use.
+        settings: Settings with the broker and store URLs that another process would use.
+        is_guest: Whether the console runs inside `fogactors up`. If so, it uses a free port when the default is taken.
 
     Raises:
-        ConfigError: the console cannot listen on its address, or its certificate cannot be used.
+        ConfigError: The console cannot listen on its address, or its certificate is unusable.
     """
     context, config = program.context, settings.console
     _check(settings)
@@ -150,16 +150,16 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         tree = await program.system.start(
             SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
-        await tree.ask(StartChild(starter))  # only now, because it asks its supervisor at once
+        await tree.ask(StartChild(starter))  # Start it afterward, because it immediately calls its supervisor.
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - browsers block these
         host = f"[{host}]" if ":" in host else host
         url = config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
         yield f"{url.rstrip('/')}/?token={token}" if token else url
-        await program.system.stop(tree)  # before `fogactors up` closes the port that it asks
+        await program.system.stop(tree)  # Stop before `fogactors up` closes the port that the console polls.
 
 
 def _check(settings: Settings) -> None:
-    """Check here, and not with all settings: other roles read the same file, but do not get the console's secrets."""
+    """Validate the certificate. The global checks cannot, because other roles have no access to the console's key."""
     config = settings.console
     if config.cert_file or config.key_file:
         try:

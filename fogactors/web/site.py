@@ -1,7 +1,7 @@
-"""The routes of the console: how a request becomes a page, a stream of updates, or an action.
+"""The console's routes, which map each request to a page, a stream of updates or an action.
 
-A page is rendered on the server. If its template has a block `live`, it is rendered again every second, and sent as a
-server-sent event to a browser that asks the page's own URL for `text/event-stream`.
+Pages are rendered on the server. If a template has a `live` block, the browser can request the page's URL as
+`text/event-stream`. The page is then rendered every second and sent as a server-sent event.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from fogactors.web.pages import Query, Values, View
 HERE: Final = Path(__file__).parent
 UPDATE_S: Final = 1.0
 FORM_S: Final = 10.0
-"""The deadline for the body of a request."""
+"""The timeout for reading a request body."""
 FORM_BYTES: Final = 1 << 20
 LOGIN_BYTES: Final = 8192
 MAX_STREAMS: Final = 50
@@ -51,7 +51,7 @@ MAX_JOBS: Final = 100
 
 
 class ConsoleAction(Struct, frozen=True, kw_only=True):
-    """The log event of a change that an operator has made. `ids`: the first ones of `count`."""
+    """A log event for a change made by an operator. `ids` holds the first few of the `count` affected IDs."""
 
     at: datetime
     user: str
@@ -64,11 +64,11 @@ class ConsoleApp:
     """The web application.
 
     Args:
-        background: runs the jobs.
-        emit: takes log events.
+        background: The task group that runs bulk jobs.
+        emit: The function that receives log events.
 
     Attributes:
-        closing: set it to end all streams.
+        closing: An event that closes all streams when it is set.
     """
 
     def __init__(self, monitor: Monitor, background: TaskGroup, emit: Callable[[object], None]) -> None:
@@ -98,7 +98,7 @@ class ConsoleApp:
         self._templates.globals.update(shared)
 
     def app(self) -> ASGIApp:
-        """Return the application, behind its guard."""
+        """Return the ASGI application, wrapped in the access checks."""
         views: list[View] = [
             *(pages.tasks, pages.task, pages.queues, pages.workers, pages.letters, pages.letter),
             *(pages.schedules, pages.messaging, pages.cluster, pages.submit, self.job, self.login),
@@ -119,19 +119,19 @@ class ConsoleApp:
         ]
         handlers = dict.fromkeys((HTTPException, FogError), self._show_error)
         app = Starlette(routes=routes, exception_handlers=handlers, max_body_size=FORM_BYTES)
-        app.router.redirect_slashes = False  # such a redirect would lose the prefix
+        app.router.redirect_slashes = False  # These redirects would drop the prefix.
         return self._access.guard(app)
 
-    # -- pages
+    # -- Pages
 
     def _url(self, path: str, base: Struct | None = None, **query: Any) -> str:
-        """Return a link. Its query is a filter `base` with changes; empty values are left out."""
+        """Return a URL whose query is the filter `base`, updated with `query`. Empty values are omitted."""
         given: dict[str, Any] = msgspec.to_builtins(base or {}) | query
         text = urlencode({key: value for key, value in given.items() if value})
         return f"{self._access.prefix}{path}?{text}".removesuffix("?")
 
     def _values(self, request: Request, values: Values) -> Values:
-        """Return the values of a page, with those that all pages have."""
+        """Return a page's template values, merged with the values that all pages share."""
         user = self._access.user(request)
         snapshot = self._monitor.snapshot if user else None
         return {
@@ -155,7 +155,7 @@ class ConsoleApp:
         if request.headers.get("accept") == "text/event-stream":
             template = self._templates.get_template(f"{view.__name__}.html")
             if "live" not in template.blocks:
-                raise HTTPException(406, "this page has no updates")
+                raise HTTPException(406, "this page does not support live updates")
             if self._streams >= MAX_STREAMS:
                 raise HTTPException(429, "too many pages are open; close some")
             updates = self._updates(view, template, request)
@@ -173,9 +173,9 @@ class ConsoleApp:
                 try:
                     values = self._values(request, await view(self._monitor, request.query_params))
                 except (FogError, HTTPException):
-                    return  # the browser says that the page is out of date, and tries again
+                    return  # The browser marks the page as out of date and reconnects.
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
-                # An expensive search takes at most a fifth of the time.
+                # Wait long enough that an expensive search uses at most a fifth of the time.
                 with anyio.move_on_after(max(UPDATE_S, 4 * (anyio.current_time() - started_at))):
                     await self.closing.wait()
         finally:
@@ -185,7 +185,7 @@ class ConsoleApp:
         status, text = _explained(error)
         return self._render(request, "error", {"error": text}, status)
 
-    # -- logins
+    # -- Logins
 
     async def login(self, _: Monitor, query: Query) -> Values:
         return {"next": query.get("next", "")}
@@ -205,12 +205,12 @@ class ConsoleApp:
         self._access.sign_out(request)
         return RedirectResponse(self._url("/"), 303)
 
-    # -- actions; the guard lets only operators come here with a POST
+    # -- Actions. `Access.guard` lets only operators send POST requests to these handlers.
 
     def _name(self, request: Request) -> str:
         user = self._access.user(request)
         if user is None:
-            raise HTTPException(403, "the session has ended; sign in again")
+            raise HTTPException(403, "the session has expired; sign in again")
         return user.name
 
     def _log(self, user: str, action: str, ids: list[str]) -> None:
@@ -219,20 +219,20 @@ class ConsoleApp:
 
     async def job(self, _: Monitor, query: Query) -> Values:
         if query.get("id") not in self._jobs:
-            raise HTTPException(404, "this preview has expired; choose again")
+            raise HTTPException(404, "this preview has expired; select the items again")
         return {"job": self._jobs[query["id"]]}
 
     async def _preview(self, request: Request) -> Response:
         form = await _form(request)
         action, user = actions.ACTIONS.get(form.get("action", "")), self._name(request)
         if action is None:
-            raise HTTPException(400, "there is no such action")
+            raise HTTPException(400, "unknown action")
         if form.get("scope") == "all":
             ids = await action.subject.matching(self._monitor, QueryParams(form.get("filter", "")))
         else:
             ids = list(dict.fromkeys(unquote(each) for each in form.getlist("id") if each))
         id_, job = secrets.token_urlsafe(16), await actions.preview(self._monitor, action, user, ids)
-        # One preview for each user, because it may hold 200,000 ids.
+        # Keep only one preview per user, because each may hold 200,000 IDs.
         kept = [(key, each) for key, each in self._jobs.items() if (each.user, each.state) != (user, "preview")]
         self._jobs = {**dict(kept[-MAX_JOBS:]), id_: job}
         return RedirectResponse(self._url("/job", id=id_), 303)
@@ -242,7 +242,7 @@ class ConsoleApp:
         job: actions.BulkJob = (await self.job(self._monitor, form))["job"]
         if form.get("stop"):
             job.state = "stopped" if job.state == "running" else job.state
-        elif job.state == "preview":  # a second click does nothing
+        elif job.state == "preview":  # A second click has no effect.
             job.user, job.state = self._name(request), "running"
             self._log(job.user, f"{job.action.verb.lower()} {job.action.subject.noun}", job.ids)
             self._background.start_soon(job.run, self._monitor)
@@ -251,7 +251,7 @@ class ConsoleApp:
     async def _send_form(
         self, view: View, act: Callable[[Monitor, str, Query], Awaitable[str]], request: Request
     ) -> Response:
-        """Carry out a form and go to its task. After an error show the form again, with what was typed."""
+        """Process a form and redirect to its task. On error, show the form again with the user's input."""
         form, user = await _form(request), self._name(request)
         try:
             id_ = await act(self._monitor, user, form)
@@ -268,11 +268,11 @@ async def _form(request: Request) -> QueryParams:
         with anyio.fail_after(FORM_S):
             return QueryParams(parse_qsl((await request.body()).decode(), max_num_fields=2000))
     except (TimeoutError, ClientDisconnect, ValueError):
-        raise HTTPException(400, "the form cannot be read; send it again") from None
+        raise HTTPException(400, "cannot read the form; submit it again") from None
 
 
 def _explained(error: Exception) -> tuple[int, str]:
-    """Return the status and the text of an error."""
+    """Return the HTTP status code and the message for an error."""
     if isinstance(error, HTTPException):
         return error.status_code, error.detail
     is_unavailable = isinstance(error, BusUnavailable | StoreError)
@@ -280,7 +280,7 @@ def _explained(error: Exception) -> tuple[int, str]:
 
 
 def _printable(value: object) -> object:
-    """Show control characters as escapes: they could turn the direction of reading, or end up in a terminal."""
+    """Escape control characters, which could reverse the text direction or be pasted into a terminal."""
     if isinstance(value, str) and not isinstance(value, Markup):
         return printable(value, keep="\n\r\t")
     return "" if value is None else value

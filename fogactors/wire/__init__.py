@@ -1,4 +1,4 @@
-"""The codec of messages, and the topology of exchanges and queues as data."""
+"""The message codec, and a declarative description of the broker's exchanges and queues."""
 
 from fogactors.wire.codec import JSON, MSGPACK, decode, encode
 from fogactors.wire.topology import (

@@ -1,7 +1,7 @@
-"""The permissions of each role at the broker and in Redis: exactly those that its code needs.
+"""The minimum broker and Redis permissions that each role needs.
 
-One table, `GRANTS`, determines the permissions at the broker, the ACL file of Redis, and the part of the topology that
-a role checks when it starts.
+The `GRANTS` table determines the broker permissions, the Redis ACL file, and the part of the topology that a role
+checks at startup.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ AccessRole = Literal[
     "admin",
     "redis-admin",
 ]
-"""The roles of `fogactors run` (the first four), and those of other clients. `submitter` to `rpc-server` are for
-applications, `operator` for people who watch and control the system. `admin` administers the broker and Redis,
-`redis-admin` only Redis."""
+"""The roles that a user can have. The first four belong to `fogactors run`. The roles from `submitter` to `rpc-server`
+are for applications, and `operator` is for people who monitor and control the system. `admin` administers both the
+broker and Redis, and `redis-admin` administers only Redis."""
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
 TAG: Final = "fogactors"
-"""The tag of users that fogactors created. The management API ignores it; it distinguishes a user whose login was
-renamed from one that people created."""
+"""The tag on users that fogactors created. The management API ignores it. It distinguishes a leftover user whose login
+was renamed from a user that was created manually."""
 NOTHING: Final = "^$"
 """A permission that matches no name."""
 
@@ -74,16 +74,17 @@ class Grant:
     """The permissions of one role.
 
     Args:
-        write: exchanges to which it publishes.
-        read: queues from which it consumes, and exchanges to which it binds its own queues.
-        declares: name prefixes of queues that it creates, binds and consumes.
-        inspects: name prefixes of queues whose existence it checks. RabbitMQ allows that only with write permission.
-        tasks: whether it consumes the task queues of its tiers.
-        control: whether it has queues of its own, `ctl.<user>.*`.
-        everything: whether it has all permissions in the virtual host.
-        on_broker: whether it is a user of the broker.
-        broker_tags: for the management API.
-        redis: its ACL selectors in Redis. Each allows a list of commands on some keys or channels.
+        write: The exchanges that the role publishes to.
+        read: The queues that it consumes from, and the exchanges that it binds its own queues to.
+        declares: The name prefixes of queues that it creates, binds and consumes from.
+        inspects: The name prefixes of queues whose existence it checks. RabbitMQ requires a permission on the queue
+            for this check, so the role gets write permission.
+        tasks: Whether it consumes from the task queues of its tiers.
+        control: Whether it has private queues, named `ctl.<user>.*`.
+        everything: Whether it has all permissions in the virtual host.
+        on_broker: Whether it needs a broker account.
+        broker_tags: Its user tags for the management API.
+        redis: Its Redis ACL selectors. Each selector allows a list of commands on certain keys or channels.
     """
 
     write: tuple[str, ...] = ()
@@ -198,7 +199,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
     ),
     "heartbeat": Grant(redis=_HEARTBEATS),
     "submitter": _SUBMITTER,
-    # It creates no queues, because a user may read those that it creates.
+    # This role may not create task queues, because a user can read any queue that it creates.
     "task-submitter": Grant(
         write=(TASK_QUEUES, *_RETRY, TASK_CONTROL),
         read=_SUBMITTER.read,
@@ -206,7 +207,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         control=True,
         redis=(*_SUBMITTER.redis, _SCHEDULES),
     ),
-    # It publishes the runs of schedules, and cancels those that are replaced.
+    # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
         write=(RESULTS, REPLIES, METRICS, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL),
         read=(CONTROL, TASK_CONTROL, TASK_QUEUES),
@@ -244,19 +245,19 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A login at the broker and in Redis.
+    """An account on the broker and in Redis.
 
     Args:
-        name: the login.
-        roles: what it may do.
-        tiers: the tiers that a tier-executor serves, by default all. It may also read the queues of smaller tiers,
-            because it helps them.
-        password: plain; empty for a user that does not log in.
-        services: the services, task queues and event groups that it serves, by default all. `shop` includes
-            `shop.orders`.
-        writes: additional exchanges, declared by applications.
-        reads: additional exchanges and queues, declared by applications.
-        password_sha256: for Redis, instead of `password`.
+        name: The login name.
+        roles: The roles that determine the user's permissions.
+        tiers: The tiers that a tier-executor serves. Defaults to all tiers. The user may also read the queues of
+            lighter tiers, because executors help with their tasks.
+        password: The plain-text password. It is empty for a user that does not log in.
+        services: The services, task queues and event groups that the user serves. Defaults to all of them. A name
+            includes the names below it, so `shop` includes `shop.orders`.
+        writes: Additional application-declared exchanges that the user may publish to.
+        reads: Additional application-declared exchanges and queues that the user may read from.
+        password_sha256: The password hash for Redis, used if `password` is empty.
     """
 
     name: str
@@ -274,17 +275,18 @@ class User:
 
     @property
     def sha256(self) -> str:
-        """The password as Redis stores it: its SHA-256 in hexadecimal; empty without a password."""
+        """The hexadecimal SHA-256 hash of the password, as Redis stores it. It is empty if there is no password."""
         # Redis uses no salt and one round, so an attacker with the hash can try billions of passwords per second. That
-        # is acceptable only for the random passwords of 192 bits that `make secrets` creates.
+        # is acceptable only for the random 192-bit passwords that `make secrets` creates.
         return hashlib.sha256(self.password.encode()).hexdigest() if self.password else self.password_sha256
 
 
 @dataclass(frozen=True, slots=True)
 class Permissions:
-    """The permissions of a user in the virtual host, as regular expressions. They are anchored, which RabbitMQ is not.
+    """A user's permissions in the virtual host, as regular expressions.
 
-    `binds` maps topic exchanges to the routing keys with which the user may bind its queues; by default all keys.
+    The patterns are explicitly anchored, because RabbitMQ does not anchor them. `binds` maps each topic exchange to the
+    routing keys that the user may bind queues with. For exchanges that are not listed, all keys are allowed.
     """
 
     configure: str
@@ -315,8 +317,8 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
     """Return the user's permissions in the virtual host.
 
     Args:
-        user: the user.
-        tiers: all tiers, from the lightest to the heaviest.
+        user: The user whose roles to apply.
+        tiers: All tiers, from lightest to heaviest.
     """
     grants = user.grants
     if any(grant.everything for grant in grants):
@@ -338,8 +340,8 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
 def _binds(user: User) -> dict[str, str]:
     """Return the routing keys with which the user may bind queues, by exchange.
 
-    Keys of published messages cannot be restricted: RabbitMQ does not check them on messages that come through another
-    exchange, and a user who may create a queue may also create an exchange.
+    The routing keys of published messages cannot be restricted. RabbitMQ does not check them for messages that arrive
+    through another exchange, and a user who may create a queue may also create an exchange.
     """
     if any(_ALL in grant.read for grant in user.grants):
         return dict.fromkeys((REPLIES, TASK_QUEUES, RPC), "^.*$")
@@ -351,7 +353,7 @@ def _binds(user: User) -> dict[str, str]:
 
 
 def _quoted(name: str) -> str:
-    return name if name == _ALL else re.escape(name).replace(r"\-", "-")  # easier to read
+    return name if name == _ALL else re.escape(name).replace(r"\-", "-")  # Unescaped hyphens are easier to read.
 
 
 def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
@@ -364,7 +366,7 @@ def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
 
 
 def _named(services: tuple[str, ...]) -> str:
-    """Return a pattern for these names and all names below them; by default for all names."""
+    """Return a pattern that matches these names and the names below them, or any name if `services` is empty."""
     return f"({'|'.join(map(_quoted, services))})(\\..+)?" if services else ".+"
 
 
@@ -379,7 +381,7 @@ def _anchored(patterns: Iterable[str]) -> str:
 
 
 def tags(user: User) -> tuple[str, ...]:
-    """Return the user's tags for the management API. Without one it has no access there."""
+    """Return the user's tags for the management API. A user without tags cannot access that API."""
     return tuple(dict.fromkeys(tag for grant in user.grants for tag in grant.broker_tags))
 
 
@@ -389,10 +391,10 @@ def topology_for_roles(
     """Return the exchanges and queues that these roles use and may check.
 
     Args:
-        topology: the whole.
-        roles: the roles of this process.
-        tiers: all tiers.
-        served: the tiers of this process.
+        topology: The complete topology.
+        roles: The roles of this process.
+        tiers: All tiers, from lightest to heaviest.
+        served: The tiers that this process serves.
     """
     may = permissions(User("-", tuple(roles), tuple(served)), tiers)
     exchanges = tuple(each for each in topology.exchanges if may.may_inspect(each.name))
@@ -401,9 +403,9 @@ def topology_for_roles(
 
 
 def user_definitions(users: Iterable[User], tiers: Sequence[str], vhost: str) -> dict[str, Any]:
-    """Return the users and permissions for `definitions.json`, without users that have no password.
+    """Return the users and permissions for `definitions.json`, omitting users that have no password.
 
-    The salt of a password's hash is derived from the password, so that the same users result in the same definitions.
+    Each salt is derived from the user's name and password, so the same users always produce the same definitions.
     """
     known = [user for user in users if user.password and is_on_broker(user)]
     return {
@@ -435,16 +437,16 @@ def _broker_hash(user: User) -> str:
 
 
 def redis_rules(user: User) -> str:
-    """Return the rules of a user for Redis' ACL, without its name."""
+    """Return a user's Redis ACL rules, without the user name."""
     selectors = dict.fromkeys(f"({selector})" for grant in user.grants for selector in grant.redis)
     return " ".join((f"on #{user.sha256} clearselectors resetkeys resetchannels nocommands", _CONNECT, *selectors))
 
 
 def redis_acl(users: Iterable[User]) -> str:
-    """Return the content of Redis' ACL file, with the users that have a password.
+    """Return the contents of the Redis ACL file, listing the users that have a password.
 
-    The user `default` is off, so nobody can log in as it. Still it needs all permissions: Redis reads its append-only
-    file back as this user, and skips transactions, such as the writes of scripts, for which it lacks a permission.
+    The `default` user is disabled, so it cannot log in, but it still needs all permissions. Redis replays its
+    append-only file as this user, and skips any transaction (such as a script's writes) that the user may not run.
     """
     lines = [f"user {user.name} {redis_rules(user)}" for user in users if user.sha256]
     return "\n".join(("user default off resetpass ~* &* +@all", *lines, ""))

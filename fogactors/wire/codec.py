@@ -1,7 +1,8 @@
-"""Encode and decode messages: as JSON by default, as MessagePack if the content type says so.
+"""Encode and decode messages as JSON (the default) or MessagePack, depending on the content type.
 
-`Raw` fields (`args`, `value`, `data`) always hold JSON in memory, so that their users need one decoder; for MessagePack
-they are converted. Times are RFC 3339 in JSON and the timestamp extension in MessagePack; `bytes` are base64 in JSON.
+In memory, `Raw` fields (`args`, `value`, `data`) always hold JSON, so that callers need only one decoder. They are
+converted to and from MessagePack as needed. Times use RFC 3339 in JSON and the timestamp extension in MessagePack.
+In JSON, `bytes` are encoded as base64.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"
 
 _BAD_INPUT: Final = (msgspec.MsgspecError, ValueError, TypeError, ArithmeticError, RecursionError)
-# Besides its own errors, msgspec raises those of Python for invalid UTF-8, values out of range and too deep nesting.
+# msgspec also raises built-in exceptions, for invalid UTF-8, out-of-range values and excessive nesting.
 
 _QUOTED: Final = 400
-"""Characters of an error of msgspec that we quote."""
+"""The maximum number of characters to quote from a msgspec error."""
 
 M = TypeVar("M", bound=Struct)
 
 
 class _Head(Struct):
-    """The schema of a body that did not decode, for the error."""
+    """The `schema` field alone, used in the error message for a body that failed to decode."""
 
     schema: str = ""
 
@@ -46,7 +47,7 @@ class _Plan:
         self.from_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(message_type)
         self.raws: tuple[tuple[str, Any], ...] = tuple((f.name, f.default) for f in fields if _mentions(f.type, Raw))
         self.times = tuple(f.name for f in fields if _mentions(f.type, datetime))
-        # Parts of messages (`ErrorInfo`, `TierLoad`) have no schema of their own.
+        # Nested types such as `ErrorInfo` and `TierLoad` have no schema field.
         self.schema = schema_of(message_type) if any(f.name == "schema" for f in fields) else ""
         self.name = self.schema.partition("/")[0]
 
@@ -55,10 +56,10 @@ class _Plan:
         name, _, version = found.partition("/")
         if name != self.name:
             raise WireError(
-                f"{self.label}: the body is a {name[:40]!r}, expected schema {self.schema!r} - at `$.schema`"
+                f"{self.label}: expected schema {self.schema!r}, but the body has type {name[:40]!r} - at `$.schema`"
             )
         if not (version.isascii() and version.isdecimal() and version.strip("0")):
-            raise WireError(f"{self.label}: the schema {found[:40]!r} names no version - at `$.schema`")
+            raise WireError(f"{self.label}: the schema {found[:40]!r} has no valid version - at `$.schema`")
 
 
 def _mentions(annotation: Any, wanted: type) -> bool:
@@ -74,10 +75,10 @@ def _plan(message_type: type[Struct]) -> _Plan:
 
 
 def encode(message: Struct, content_type: str = JSON) -> bytes:
-    """Return the bytes of a message.
+    """Encode a message as bytes.
 
     Raises:
-        WireError: the content type is unknown, or the format cannot hold a value. A time needs an offset.
+        WireError: The content type is unknown, or a value cannot be encoded, such as a datetime without a UTC offset.
     """
     plan = _plan(type(message))
     try:
@@ -92,15 +93,16 @@ def encode(message: Struct, content_type: str = JSON) -> bytes:
 
 
 def decode(body: bytes | bytearray | memoryview, type: type[M], content_type: str = JSON) -> M:  # noqa: A002
-    """Return the message in a body. Unknown fields are ignored, and every version of the schema is accepted.
+    """Decode a message. Unknown fields are ignored, and every version of the schema is accepted.
 
     Args:
-        body: the bytes.
-        type: the expected message type.
-        content_type: an empty one means JSON, because other clients and RabbitMQ's UI leave it out.
+        body: The encoded message.
+        type: The expected message type.
+        content_type: The MIME type of the body. An empty string means JSON, because other clients and RabbitMQ's
+            management UI omit the content type.
 
     Raises:
-        WireError: the body is no such message; says what is wrong and where.
+        WireError: The body is not a valid message of this type. The error describes the problem and its location.
     """
     plan = _plan(type)
     try:
@@ -114,7 +116,7 @@ def decode(body: bytes | bytearray | memoryview, type: type[M], content_type: st
     for name in plan.times:
         at: datetime | None = getattr(message, name)
         if at is not None and at.tzinfo is not UTC:
-            # Checked here, because a time in year 1 with an offset can be read, but neither written nor compared.
+            # Convert now, because a time in year 1 with an offset can be decoded, but not encoded or compared.
             msgspec.structs.force_setattr(message, name, _utc(at, plan, name))
     return message
 
@@ -123,7 +125,7 @@ def _utc(at: datetime, plan: _Plan, name: str) -> datetime:
     try:
         return at.astimezone(UTC)
     except OverflowError as error:
-        raise WireError(f"{plan.label}: a time that no year of UTC has: {error} - at `$.{name}`") from error
+        raise WireError(f"{plan.label}: the time is out of range in UTC: {error} - at `$.{name}`") from error
 
 
 def _decode_other(body: bytes | bytearray | memoryview, plan: _Plan, content_type: str) -> Any:
@@ -146,7 +148,7 @@ def _in_utc(message: M, plan: _Plan) -> M:
         if at is None or at.tzinfo is UTC:
             continue
         if at.utcoffset() is None:
-            raise ValueError(f"a time without an offset - at `$.{name}`")
+            raise ValueError(f"the datetime has no UTC offset - at `$.{name}`")
         changed[name] = at.astimezone(UTC)
     return msgspec.structs.replace(message, **changed) if changed else message
 
@@ -174,7 +176,7 @@ def _raws_to_json(message: M, plan: _Plan) -> M:
 
 
 def _explain(body: bytes | bytearray | memoryview, plan: _Plan, content_type: str, error: BaseException) -> str:
-    """Describe the error in one line. For a body of another schema, name that instead of the first missing field."""
+    """Describe the error in one line. If the body has the wrong schema, report that instead of a missing field."""
     if isinstance(error, msgspec.ValidationError) and plan.schema:
         decoder = msgspec.msgpack if _media_type(content_type) == MSGPACK else msgspec.json
         try:
@@ -190,26 +192,26 @@ def _explain(body: bytes | bytearray | memoryview, plan: _Plan, content_type: st
 
 
 def _one_line(error: BaseException) -> str:
-    """Return the shortened text: msgspec quotes an unknown value in full."""
+    """Return the error message as one truncated line, because msgspec quotes unknown values in full."""
     text = " ".join(str(error)[:_QUOTED].split())
     return text if len(text) < _QUOTED else f"{text} ..."
 
 
 def _unknown(label: str, content_type: str) -> str:
-    return f"{label}: unknown content type {content_type!r}; known are {JSON} and {MSGPACK}"
+    return f"{label}: unknown content type {content_type!r}; expected {JSON} or {MSGPACK}"
 
 
 def amend(body: bytes, changes: dict[str, Any], content_type: str = JSON) -> bytes:
-    """Change some fields of an encoded message and keep all others, including those of a newer version.
+    """Change some fields of an encoded message and keep all others, including fields added by a newer version.
 
     Raises:
-        WireError: the body cannot be decoded.
+        WireError: The body cannot be decoded.
     """
     codec: Any = msgspec.msgpack if _media_type(content_type) == MSGPACK else msgspec.json
     try:
         fields: dict[str, Raw] = codec.decode(body, type=dict[str, Raw])
     except _BAD_INPUT as error:
-        raise WireError(f"cannot be amended: {_one_line(error)}") from error
+        raise WireError(f"cannot update the message: {_one_line(error)}") from error
     for name, value in changes.items():
         if isinstance(value, datetime):
             value = value.astimezone(UTC)

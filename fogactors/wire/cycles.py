@@ -1,8 +1,8 @@
 """Find dead-letter cycles in a topology: queues whose dead letters return to them.
 
-RabbitMQ silently drops a message that reaches a queue for the second time without a rejection by a consumer in between.
-A cycle of rejections alone is allowed if one of its queues delays the message; otherwise the message circulates for
-ever, as fast as the broker can.
+RabbitMQ silently drops a message that reaches the same queue twice, unless a consumer rejected it in between. A cycle
+that consists only of rejections is allowed if one of its queues delays the message. Without a delay, the message would
+loop forever at full speed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from fogactors.wire.topology import Binding, Queue, Topology
 
 
 def dead_letter_cycles(topology: Topology) -> list[tuple[str, ...]]:
-    """Return the queues of each cycle. The first one is repeated at the end."""
+    """Return each cycle as a tuple of queue names, with the first name repeated at the end."""
     targets = _targets(topology)
     automatic = {queue.name for queue in topology.queues if _dead_letters_automatically(queue)}
     return [cycle for queue in topology.queues if (cycle := _cycle(queue.name, targets, automatic))]
@@ -34,7 +34,7 @@ def _cycle(first: str, targets: dict[str, list[str]], automatic: set[str]) -> tu
 
 
 def _dead_letters_automatically(queue: Queue) -> bool:
-    """Return whether messages leave the queue without a rejection: expired, delivered too often, or dropped."""
+    """Return whether the queue dead-letters messages by itself, because of a TTL, delivery limit or length limit."""
     policy = queue.policy
     drops = policy.max_length is not None and policy.overflow != "reject-publish"
     return policy.message_ttl_ms is not None or policy.delivery_limit >= 0 or drops
@@ -43,7 +43,8 @@ def _dead_letters_automatically(queue: Queue) -> bool:
 def _targets(topology: Topology) -> dict[str, list[str]]:
     """Return the queues that the dead letters of each queue may reach.
 
-    Unknown for the default exchange with the message's original key, which only its publisher knows.
+    A queue is omitted if it dead-letters to the default exchange with the original routing key, which only the
+    publisher knows.
     """
     kinds = {each.name: each.type for each in topology.exchanges}
     keys, bindings = _keys(topology), defaultdict[str, list[Binding]](list)
@@ -76,12 +77,12 @@ def _keys(topology: Topology) -> dict[str, list[str]]:
 
 
 def _overlap(pattern: str, key: str, kind: str) -> bool:
-    """Return whether some routing key matches both. `key` may be a pattern, too."""
+    """Return whether any routing key matches both `pattern` and `key`, which may also be a pattern."""
     return _words_overlap(pattern.split("."), key.split(".")) if kind == "topic" else pattern == key
 
 
 def _words_overlap(left: list[str], right: list[str]) -> bool:
-    # Row by row, because recursion would take exponential time for several #.
+    # Use dynamic programming, because recursion would take exponential time for patterns with several `#`.
     row = [False] * len(right) + [True]
     for at in range(len(right) - 1, -1, -1):
         row[at] = right[at] == "#" and row[at + 1]

@@ -1,4 +1,4 @@
-"""Translate a topology for RabbitMQ: into policies, and into the definitions that a broker imports.
+"""Convert a topology to RabbitMQ policies and to a definitions file that the broker can import.
 
 Limits are policies instead of queue arguments, so that they can be changed without deleting the queue. Each queue has
 one policy, `fog.<queue>`, because RabbitMQ applies only one at a time.
@@ -70,7 +70,7 @@ def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
         if name in _IGNORED:
             continue
         if name not in _ARGUMENTS:
-            raise NotImplementedError(f"the argument {name} of queues")
+            raise NotImplementedError(f"queue argument {name}")
         limits[_ARGUMENTS[name]] = msgspec.UNSET if value is None else value  # AMQP's void is invalid, too.
         try:
             msgspec.convert(limits, Policy)
@@ -89,7 +89,7 @@ def _policy(queue: Queue) -> dict[str, Any]:
 
 
 def _family_policy(family: QueueFamily, families: tuple[QueueFamily, ...]) -> dict[str, Any]:
-    """Return a family's policy. A queue's own policy has precedence over it, and so has a narrower family's."""
+    """Return a family's policy. Per-queue policies and the policies of narrower families take precedence over it."""
     wider = sum(each is not family and family.prefix.startswith(each.prefix) for each in families)
     return {**_policy(family.queue), "pattern": f"^{re.escape(family.prefix)}", "priority": 5 + wider}
 
@@ -98,7 +98,7 @@ def policies(topology: Topology) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield all policies with their names."""
     prefixes = tuple(family.prefix for family in topology.families)
     for queue in topology.queues:
-        # A default policy of its own would replace the family's.
+        # Skip a family's queues that have only default settings, because their policies would override the family's.
         if policy_definition(queue) and not (queue.policy == Policy() and queue.name.startswith(prefixes)):
             yield policy_name(queue.name), _policy(queue)
     for family in topology.families:

@@ -1,17 +1,17 @@
-"""The exchanges, queues and bindings of the system as data. Everything else is derived from them.
+"""The declarative description of the system's exchanges, queues and bindings.
 
-Nothing is published to the default exchange, because permission to write there is permission to write to every queue.
-Therefore:
+Nothing is published to the default exchange, because write permission on it grants write access to every queue. This
+has two consequences:
 
-* `results.pending` is bound to `results.topic` with the key `results.pending`, so that publishers of results can use
-  it.
-* `dlq.parked` and each `retry.<step>` have a fanout exchange of the same name. A key on `dlx` would not work for
-  `dlq.parked`: `dlq` is bound there with `#` and would receive every stored copy again.
+* `results.pending` is bound to `results.topic` with the key `results.pending`, so that clients that publish results can
+  reach it.
+* `dlq.parked` and each `retry.<step>` have a fanout exchange of the same name. `dlq.parked` cannot use a routing key on
+  `dlx` instead, because `dlq` is bound to `dlx` with `#` and would receive every stored copy again.
 
-A message that has waited in `retry.<step>` for a task queue then passes through that queue's own delay queue,
-`due.<queue>`. RabbitMQ forwards the dead letters of one queue with a limited number in flight, and a full target blocks
-its share. Without the second step, a thousand messages for one full queue would stop the retries of all others. A
-higher limit would only postpone that, and costs the broker 10 KiB of memory per message.
+After waiting in `retry.<step>`, a message for a task queue passes through that queue's delay queue, `due.<queue>`.
+RabbitMQ limits the number of dead letters in flight per queue, and those for a full target keep occupying their slots.
+Without the delay queues, a thousand messages for one full queue would block the retries of every other queue. A higher
+limit would only postpone the problem, and each message in flight costs the broker 10 KiB of memory.
 """
 
 from __future__ import annotations
@@ -28,55 +28,57 @@ TASKS: Final = "tasks.direct"
 RESULTS: Final = "results.topic"
 METRICS: Final = "metrics.topic"
 CONTROL: Final = "system.fanout"
-"""Commands to roles, from operators: pause, resume, drain, tree, refresh, inspect, describe."""
+"""The exchange for operator commands to roles: `pause`, `resume`, `drain`, `tree`, `refresh`, `inspect`, `describe`."""
 TASK_CONTROL: Final = "tasks.fanout"
-"""Commands about one task, from submitters: cancel, where."""
+"""The exchange for the commands that submitters send about a single task: `cancel` and `where`."""
 CLUSTER: Final = "cluster.fanout"
-"""Changes of the RabbitMQ cluster, from its sentinels."""
+"""The exchange on which sentinels announce changes to the RabbitMQ cluster."""
 REPLIES: Final = "replies.topic"
-"""Results and answers for one client. The key is `reply.<user>.<id>`, and a user may bind only its own. It carries
-nothing else, so permission to answer is no permission to write anywhere else."""
+"""The exchange for results and replies to a single client. The routing key is `reply.<user>.<id>`, and users may bind
+only their own keys. It carries no other traffic, so permission to reply does not grant any other write access."""
 TASK_QUEUES: Final = "taskqueues.topic"
-"""Tasks of the applications' task queues. A topic exchange, because RabbitMQ checks the keys of bindings only there: a
-user who may bind a queue to a direct exchange can copy all its messages."""
+"""The exchange for application task queues. It is a topic exchange because RabbitMQ checks binding keys only on topic
+exchanges. A user who may bind a queue to a direct exchange can copy all of its messages."""
 EVENTS: Final = "events.topic"
 RPC: Final = "calls.topic"
-"""Calls, by the name of the service."""
+"""The exchange for remote calls, which are routed by service name."""
 DLX: Final = "dlx"
 DLQ_STREAM: Final = "dlq.parked"
 """The stream of stored dead letters, and its fanout exchange."""
 DLQ: Final = "dlq"
 RESULTS_PENDING: Final = "results.pending"
-"""A queue, and its routing key on `results.topic`."""
+"""The queue of results that are waiting to be stored, and its routing key on `results.topic`."""
 
 RETRY_STEPS_S: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384, 65536)
 """Seconds that a message waits in each `retry.<step>`. Longer delays combine several steps."""
 
 TASK_DELIVERY_LIMIT: Final = 20
-"""Redeliveries of an unsettled task before the broker dead-letters it. The broker also counts lost connections, which
-may be many when it has a problem itself. So this is only a fallback: the executors count crashes exactly."""
+"""The number of redeliveries after which the broker dead-letters a task. The broker also counts redeliveries after lost
+connections, which can be frequent during broker problems. This limit is only a fallback, because executors keep an
+exact count of crashes."""
 
 CONSUMER_TIMEOUT_S: Final = 1800.0
-"""Seconds that an executor may hold a task before the broker redelivers it. This is RabbitMQ's own default; it is also
-a policy of the task queues, so that the broker and the executors agree."""
+"""Seconds that an executor may hold a task before the broker redelivers it. This is RabbitMQ's default, but it is also
+set in the task queues' policies, so that the broker and the executors agree."""
 
 EVENTS_PREFIX: Final = "events."
 """The prefix of event queues: `events.<group>.<pattern>`."""
 LIVE_PREFIX: Final = "live.events."
-"""The prefix of the event queue of a subscriber without a group, which ends with its connection."""
+"""The prefix of event queues for subscribers without a group. Such a queue is deleted when its connection closes."""
 DLQ_RETENTION_S: Final = 7 * 24 * 3600
 EVENTS_MAX_LENGTH: Final = 100_000
-"""Events per group queue by default. A full one drops its oldest: a slow group must not block the publishers."""
+"""The default length limit of an event group's queue. A full queue drops its oldest events, so that a slow group does
+not block publishers."""
 
 RPC_PREFIX: Final = "rpc."
 """The prefix of call queues: `rpc.<service>`."""
 
 WORK_PREFIX: Final = "work."
-"""The prefix of the queues of applications' task queues: `work.<name>`; see `fogactors.wire.work`."""
+"""The prefix of the broker queues for application task queues: `work.<name>`. See `fogactors.wire.work`."""
 WORK_MAX_LENGTH: Final = 10_000
-"""Tasks per such queue by default. Further ones are refused."""
+"""The default length limit of a task queue. Additional tasks are rejected."""
 WORK_MAX_ON_DISK: Final = 1_000_000
-"""The same for the embedded broker with a journal."""
+"""The default length limit of a task queue when the embedded broker has a journal."""
 
 ExchangeType = Literal["direct", "topic", "fanout"]
 QueueType = Literal["quorum", "stream"]
@@ -89,7 +91,7 @@ _TASK_KEYS: Final[dict[Priority, str]] = {"high": "high_priority", "normal": "no
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """A durable exchange. Only other clients of the embedded broker declare one of type `headers`."""
+    """A durable exchange. The `headers` type is used only by third-party clients of the embedded broker."""
 
     name: str
     type: ExchangeType | Literal["headers"]
@@ -99,20 +101,21 @@ class Exchange:
 class Policy:
     """The limits of a queue, applied as one policy `fog.<queue>`.
 
-    `None` leaves a setting at RabbitMQ's default. Only `delivery_limit` has a default of ours, -1 (no limit): with
-    RabbitMQ's 20, a queue without a dead-letter exchange would discard messages silently.
+    `None` leaves a setting at RabbitMQ's default. The exception is `delivery_limit`, which defaults to -1 (no limit).
+    With RabbitMQ's default of 20, a queue without a dead-letter exchange would silently discard messages.
 
     Args:
-        max_length: messages.
-        overflow: what a full queue does.
-        delivery_limit: redeliveries before a message becomes a dead letter.
-        message_ttl_ms: time until a message becomes a dead letter.
-        dead_letter_exchange: an empty string is the default exchange, whose routing key is the name of a queue.
-        dead_letter_routing_key: by default the key with which the message was published.
-        dead_letter_strategy: whether dead letters may be lost on the way.
-        expires_ms: time after which a queue without consumers is deleted with its messages.
-        max_age_s: seconds that a stream keeps its messages.
-        consumer_timeout_ms: time that a consumer may hold an unsettled message before it is redelivered.
+        max_length: The maximum number of queued messages.
+        overflow: Whether a full queue rejects new messages or drops its oldest ones.
+        delivery_limit: The number of redeliveries after which a message is dead-lettered.
+        message_ttl_ms: Milliseconds after which a queued message is dead-lettered.
+        dead_letter_exchange: The exchange that receives dead letters. An empty string selects the default exchange,
+            which treats the routing key as a queue name.
+        dead_letter_routing_key: The routing key of dead letters. Defaults to the message's original key.
+        dead_letter_strategy: The delivery guarantee for dead letters. With `at-most-once`, they may be lost.
+        expires_ms: Milliseconds after which a queue without consumers is deleted, along with its messages.
+        max_age_s: Seconds that a stream keeps its messages.
+        consumer_timeout_ms: Milliseconds that a consumer may hold an unsettled message before it is redelivered.
     """
 
     max_length: int | None = None
@@ -138,9 +141,9 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class QueueFamily:
-    """The policy for all queues whose names begin with `prefix`, which applications create at run time.
+    """A shared policy for the queues that applications create at run time and whose names start with `prefix`.
 
-    A queue's own policy has precedence, and so has the family with a longer prefix.
+    Per-queue policies and families with a longer prefix take precedence.
     """
 
     prefix: str
@@ -154,10 +157,10 @@ class QueueFamily:
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """A rule that copies messages of `exchange` to `queue` if their routing key matches `key`.
+    """A rule that routes messages from `exchange` to `queue` if their routing key matches `key`.
 
-    A fanout exchange ignores the key. With `to_exchange`, `queue` names another exchange: only other clients of the
-    embedded broker use that.
+    A fanout exchange ignores the key. If `to_exchange` is true, `queue` is the name of another exchange. Only
+    third-party clients of the embedded broker create such bindings.
     """
 
     exchange: str
@@ -168,7 +171,7 @@ class Binding:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A set of exchanges, queues, bindings and families. `a + b` combines two; equal parts appear once."""
+    """A set of exchanges, queues, bindings and families. `a + b` merges two topologies and removes duplicates."""
 
     exchanges: tuple[Exchange, ...] = ()
     queues: tuple[Queue, ...] = ()
@@ -210,9 +213,9 @@ def task_queue(priority: Priority, tier: str, light: str = "light") -> str:
 
 
 def due_queue(queue: str) -> str:
-    """Return the routing key on a retry exchange for messages that shall return to `queue`.
+    """Return the routing key to use on a retry exchange for messages that should return to `queue`.
 
-    For a task queue this is its delay queue, for any other queue its own name.
+    For a task queue, this is the name of its delay queue. For any other queue, it is the queue's name.
     """
     return f"{_DUE_PREFIX}{queue}" if queue.startswith((_TASK_PREFIX, WORK_PREFIX)) else queue
 
@@ -228,7 +231,7 @@ def retry_exchange(step: int) -> str:
     Publish with `due_queue(destination)` as the routing key. Raises `SpecError` if `step` is not in `RETRY_STEPS_S`.
     """
     if step not in RETRY_STEPS_S:
-        raise SpecError(f"there is no retry step of {step} s; there are {', '.join(map(str, RETRY_STEPS_S))}")
+        raise SpecError(f"invalid retry step {step} s; valid steps are {', '.join(map(str, RETRY_STEPS_S))}")
     return f"retry.{step}"
 
 
@@ -236,7 +239,7 @@ _STEPS: Final = {retry_exchange(step): step for step in RETRY_STEPS_S}
 
 
 def delayed_s(queue: str) -> int:
-    """Return the seconds that a message waited in this `retry.<step>` queue; 0 for any other queue."""
+    """Return the delay of a `retry.<step>` queue in seconds, or 0 for any other queue."""
     return _STEPS.get(queue, 0)
 
 
@@ -251,17 +254,17 @@ def fog_topology(
     """Return the topology of the whole system.
 
     Args:
-        tiers: from the lightest to the heaviest.
-        retention_s: seconds that `dlq.parked` keeps dead letters and their history.
-        events_max_length: events per group queue.
-        tasks_max_length: tasks per queue.
-        consumer_timeout_s: seconds that an executor may hold a task.
+        tiers: The tier names, from lightest to heaviest.
+        retention_s: Seconds that `dlq.parked` keeps dead letters and their history.
+        events_max_length: The maximum number of events in each group's queue.
+        tasks_max_length: The maximum number of tasks in each queue.
+        consumer_timeout_s: Seconds that an executor may hold a task.
 
     Raises:
-        SpecError: there is no tier, or one is named twice.
+        SpecError: `tiers` is empty or contains duplicates.
     """
     if not tiers or len(set(tiers)) < len(tiers):
-        raise SpecError(f"tiers must be named once each, and at least one: {list(tiers)}")
+        raise SpecError(f"tiers must be a non-empty list of unique names, not {list(tiers)}")
     exchanges = (
         Exchange(TASKS, "direct"),
         Exchange(RESULTS, "topic"),
@@ -298,7 +301,7 @@ def fog_topology(
         QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
         QueueFamily(WORK_PREFIX, work),
         QueueFamily(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
-        # Deleted a minute after the last server has left, so that calls to an abandoned service fail at once.
+        # The queue expires a minute after its last server disconnects, so calls to an abandoned service fail fast.
         QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
     )
     keys = {task_queue(p, tier, tiers[0]): task_key(p, tier, tiers[0]) for tier in tiers for p in PRIORITIES}
@@ -324,7 +327,7 @@ def _retry_part() -> Topology:
 
 
 def work_policy(max_length: int | None = WORK_MAX_LENGTH, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Policy:
-    """Return the policy of a task queue. A full one refuses tasks; those that crash workers become dead letters."""
+    """Return the policy of a task queue, which rejects tasks when full and dead-letters tasks that crash workers."""
     return Policy(
         max_length=max_length,
         overflow="reject-publish",

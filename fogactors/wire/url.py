@@ -1,4 +1,4 @@
-"""The URLs of brokers and stores."""
+"""Helpers for broker and store URLs."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 MEMORY: Final = "memory://"
-"""The broker or the store inside the process."""
+"""The URL of the in-process broker or store."""
 
 
 def with_quoted_login(url: str) -> str:
     """Percent-encode the user and password of a URL, so that every parser finds the host.
 
-    The login ends at the last `@` of the URL, so a password may contain any character. Encoded characters stay as they
-    are. Only a `%` before two hex digits must be written as `%25`, and an `@` behind the host as `%40`.
+    The login ends at the last `@` in the URL, so a password may contain any character. Characters that are already
+    encoded are left unchanged. Users must escape only two things: a literal `%` before two hex digits as `%25`, and an
+    `@` after the host as `%40`.
     """
     scheme, separator, rest = url.partition("://")
     login, at, location = rest.rpartition("@")

@@ -1,12 +1,13 @@
-"""The broker's queues behind an application's task queue, as data.
+"""The broker queues that back an application's task queue.
 
-The task queue `research.tasks` has three: `work.research.tasks.high`, `work.research.tasks` and
-`work.research.tasks.low`. Its first user creates them, and the policies of the families `work.` and `due.work.` apply.
-The queues of a declared task queue have its plain name and policies of their own; like those of the tiers, they are
-part of the topology.
+For example, the task queue `research.tasks` uses three broker queues: `work.research.tasks.high`, `work.research.tasks`
+and `work.research.tasks.low`. They are created on first use, and the policies of the `work.` and `due.work.` families
+apply. The broker queues of a declared task queue have no `work.` prefix and have dedicated policies. Like the tier
+queues, they are part of the topology.
 
-Each has a delay queue, `due.<queue>`; `topology.py` says why. A family's policy cannot name the target of one queue, so
-messages leave that delay queue through `taskqueues.topic`, to which the target is bound with the delay queue's name.
+Each broker queue has a delay queue, `due.<queue>`; see `topology.py` for the reason. A family policy cannot specify a
+different target for each queue, so messages leave the delay queue through `taskqueues.topic`. The target queue is bound
+to that exchange with the delay queue's name as the routing key.
 """
 
 from __future__ import annotations
@@ -31,29 +32,29 @@ _SUFFIX: Final[dict[Priority, str]] = {"high": ".high", "normal": "", "low": ".l
 
 
 def priority_of(number: int) -> Priority:
-    """Return the priority for a number from 0 to 10. Raises `ConfigError` for others."""
+    """Convert a number from 0 to 10 to a priority. Raises `ConfigError` for any other value."""
     if number not in range(11):
-        raise ConfigError(f"a priority is a whole number from 0 to 10, not {number!r}")
+        raise ConfigError(f"priority must be an integer from 0 to 10, not {number!r}")
     return "high" if number >= 7 else "normal" if number >= 4 else "low"
 
 
 def work_queue(name: str, priority: Priority = "normal", *, declared: bool = False) -> str:
-    """Return the broker's queue of a task queue for this priority. It is also the routing key."""
+    """Return the name of the broker queue for a task queue and priority. The name is also the routing key."""
     return f"{'' if declared else WORK_PREFIX}{name}{_SUFFIX[priority]}"
 
 
 def work_delay_queue(queue: str) -> str:
-    """Return the delay queue of one of these queues."""
+    """Return the name of the delay queue for a broker queue."""
     return f"due.{queue}"
 
 
 def work_topology(name: str, exchange: str = TASK_QUEUES, *, levels: bool = False) -> Topology:
-    """Return the part of the topology that the first user of a task queue creates.
+    """Return the queues and bindings that are created when a task queue is first used.
 
     Args:
-        name: the task queue.
-        exchange: publishes its tasks.
-        levels: one queue for all priorities.
+        name: The name of the task queue.
+        exchange: The exchange that its tasks are published to.
+        levels: Whether to use a single broker queue for all priorities.
     """
     queues = [work_queue(name, priority) for priority in _priorities(levels)]
     return Topology(
@@ -77,11 +78,11 @@ def declared_work(
     """Return the part of the topology for a declared task queue.
 
     Args:
-        name: the task queue.
-        exchange: publishes its tasks.
-        max_length: tasks in each of its queues; further ones are refused.
-        levels: one queue for all priorities.
-        consumer_timeout_s: seconds that a worker may hold a task.
+        name: The name of the task queue.
+        exchange: The exchange that its tasks are published to.
+        max_length: The maximum number of tasks in each broker queue. Additional tasks are rejected.
+        levels: Whether to use a single broker queue for all priorities.
+        consumer_timeout_s: The maximum number of seconds that a worker may hold a task.
     """
     policy = work_policy(max_length, consumer_timeout_s)
     queues = [work_queue(name, priority, declared=True) for priority in _priorities(levels)]

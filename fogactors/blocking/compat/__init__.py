@@ -1,1 +1,1 @@
-"""The API of the older, pika-based messaging library. docs/reference-map.md lists its names and what differs."""
+"""The API of the older, pika-based messaging library. See docs/reference-map.md for the differences."""

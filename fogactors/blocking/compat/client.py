@@ -47,12 +47,12 @@ class MessageQueueClient:
     and `AccessRefused` if the user lacks a permission.
 
     Args:
-        url: The broker, as for `EventBus`.
-        connection_name: The name that the broker shows; by default the program's name.
+        url: The broker URL. It has the same defaults as in `EventBus`.
+        connection_name: The connection name that the broker shows. Defaults to the program's name.
         heartbeat: Ignored. A background thread sends heartbeats, even while a callback blocks.
-        blocked_connection_timeout: The timeout of a publish, in seconds.
-        owner: A blocking object whose connection this client shares.
-        events_exchange: The exchange for `publish_event`.
+        blocked_connection_timeout: The timeout for each publish, in seconds. Defaults to 300.
+        owner: A blocking object whose connection this client shares. By default, the client opens a new connection.
+        events_exchange: The exchange for `publish_event`. Defaults to `events.topic`.
     """
 
     def __init__(
@@ -102,6 +102,11 @@ class MessageQueueClient:
     def declare_exchange(self, exchange_name: str, exchange_type: ExchangeType = "topic", durable: bool = True) -> None:
         """Declare a `direct`, `topic` or `fanout` exchange.
 
+        Args:
+            exchange_name: The exchange name.
+            exchange_type: The exchange type. Defaults to `topic`.
+            durable: Must be true.
+
         Raises:
             ConfigError: The type is unsupported, or `durable` is false.
             TopologyMismatch: The exchange exists with a different type.
@@ -114,6 +119,8 @@ class MessageQueueClient:
         """Declare a quorum queue.
 
         Args:
+            queue_name: The queue name.
+            durable: Must be true, because replicated queues are always durable.
             arguments: Limits and dead-letter settings, such as `x-max-length`. Without them, an existing queue of any
                 type is accepted.
 
@@ -130,15 +137,41 @@ class MessageQueueClient:
             self._call(lambda session: session.bus.declare(topology, policies_as_arguments=True))
 
     def bind_queue(self, queue_name: str, exchange_name: str, routing_key: str = "") -> None:
-        """Bind a queue to an exchange. Raises `BusError` if either is missing."""
+        """Bind a queue to an exchange.
+
+        Args:
+            queue_name: The queue name.
+            exchange_name: The exchange name.
+            routing_key: The routing key or topic pattern to bind. Empty by default.
+
+        Raises:
+            BusError: The queue or the exchange does not exist.
+        """
         self._declare(Topology(bindings=(Binding(exchange_name, routing_key, queue_name),)))
 
     def get_queue_size(self, queue_name: str) -> int:
-        """Return the number of ready messages in a queue or `TaskQueue`. Raises `QueueMissing`."""
+        """Count the messages that are ready for delivery.
+
+        Args:
+            queue_name: The name of a queue or a `TaskQueue`.
+
+        Returns:
+            The number of ready messages. For a `TaskQueue`, this is the total for all priorities.
+
+        Raises:
+            QueueMissing: The queue does not exist.
+        """
         return sum(info.ready for info in self._for_each_queue(queue_name, lambda bus, name: bus.inspect(name)))
 
     def purge_queue(self, queue_name: str) -> None:
-        """Delete the ready messages of a queue or `TaskQueue`. Raises `QueueMissing`."""
+        """Delete the messages that are ready for delivery.
+
+        Args:
+            queue_name: The name of a queue or a `TaskQueue`.
+
+        Raises:
+            QueueMissing: The queue does not exist.
+        """
         self._for_each_queue(queue_name, lambda bus, name: bus.purge(name))
 
     def _declare(self, topology: Topology) -> None:
@@ -148,7 +181,7 @@ class MessageQueueClient:
         return not self._call(lambda session: session.bus.check(Topology(queues=(Queue(queue),))))
 
     def _task_queues(self, name: str) -> dict[messages.Priority, str]:
-        """Return the broker's queues for the `TaskQueue` with this name, if any. Only they have delay queues."""
+        """Return the broker's queues for the `TaskQueue` with this name, if any. A delay queue identifies one."""
         for declared in (False, True):
             if self._exists(work_delay_queue(work_queue(name, declared=declared))):
                 has_priorities = self._exists(work_queue(name, "high", declared=declared))
@@ -170,10 +203,11 @@ class MessageQueueClient:
         """Publish a message and wait for the broker's confirmation.
 
         Args:
-            exchange: If empty, `routing_key` names the queue, which must exist.
+            exchange: The exchange name. If it is empty, the message goes to the existing queue named `routing_key`.
+            routing_key: The routing key.
             message: A value to encode as JSON, or the body as bytes.
-            properties: A `pika.BasicProperties`.
-            mandatory: Raise `Unroutable` if no queue receives the message.
+            properties: An optional `pika.BasicProperties`.
+            mandatory: Whether to raise `Unroutable` if no queue receives the message. Defaults to false.
 
         Raises:
             ConfigError: A property is unsupported.
@@ -186,7 +220,9 @@ class MessageQueueClient:
         """Publish an event to the `EventBus` subscribers whose patterns match `routing_key`.
 
         Args:
-            event_type: The type that handlers see; by default the routing key.
+            routing_key: The key that is matched against the subscribers' patterns.
+            event_data: The JSON-serializable payload.
+            event_type: The event type that handlers see. Defaults to the routing key.
 
         Raises:
             ConfigError: The event type is invalid.
@@ -205,9 +241,10 @@ class MessageQueueClient:
         """Submit a task to a `TaskQueue`, or to a plain queue in the format that `Task.from_dict` reads.
 
         Args:
-            queue_name: If neither kind of queue has this name, a `TaskQueue` is created.
-            task_type: By default the name of the queue.
-            priority: 0 to 10; higher priorities start first.
+            queue_name: The name of a queue or a `TaskQueue`. If neither exists, a `TaskQueue` is created.
+            task_data: The JSON-serializable payload.
+            task_type: The task type, which selects the handler. Defaults to the queue name.
+            priority: The priority, from 0 to 10. Tasks with a higher priority start first. Defaults to 5.
 
         Returns:
             The task ID.
@@ -269,9 +306,11 @@ class MessageQueueClient:
         Unacknowledged messages are requeued when this method returns or raises.
 
         Args:
-            callback: Called in this thread as `callback(channel, method, properties, body)`. Its exceptions propagate.
-            auto_ack: Acknowledge each message before its callback runs.
-            prefetch_count: The maximum number of unacknowledged messages.
+            queue_name: The queue name.
+            callback: A function that is called in this thread as `callback(channel, method, properties, body)`. Its
+                exceptions propagate to the caller.
+            auto_ack: Whether to acknowledge each message before its callback runs. Defaults to false.
+            prefetch_count: The maximum number of unacknowledged messages. Defaults to 1.
 
         Raises:
             ConfigError: `prefetch_count` is out of range.
@@ -307,12 +346,27 @@ class MessageQueueClient:
                     self._call(lambda session: session.stop(actor_id))
 
     def ack(self, delivery_tag: int) -> None:
-        """Acknowledge a message. Raises `ConfigError` if the tag is unknown or already settled."""
+        """Acknowledge a message.
+
+        Args:
+            delivery_tag: The `method.delivery_tag` that the `consume` callback received.
+
+        Raises:
+            ConfigError: The tag is unknown, or the message is already settled.
+        """
         delivery = self._take(delivery_tag)
         self._call(lambda _: delivery.ack())
 
     def nack(self, delivery_tag: int, requeue: bool = True) -> None:
-        """Requeue or dead-letter a message. Raises `ConfigError` if the tag is unknown or already settled."""
+        """Requeue or dead-letter a message.
+
+        Args:
+            delivery_tag: The `method.delivery_tag` that the `consume` callback received.
+            requeue: Whether to requeue the message instead of dead-lettering it. Defaults to true.
+
+        Raises:
+            ConfigError: The tag is unknown, or the message is already settled.
+        """
         delivery = self._take(delivery_tag)
         self._call(lambda _: delivery.requeue() if requeue else delivery.reject())
 
@@ -394,11 +448,11 @@ class _Consumer(ConsumerActor):
 
 
 def check_durable(name: str, durable: bool) -> None:
-    """Check the arguments of `declare_queue`. Raises `ConfigError`."""
+    """Raise `ConfigError` unless the queue has a name and is durable."""
     if not name or not durable:
         raise ConfigError(
-            f"cannot declare queue {name!r}: it needs a name and durable=True, because queues are replicated; "
-            "for events from now on use subscribe(..., group=None)"
+            f"cannot declare queue {name!r}: replicated queues require a name and durable=True; "
+            "for a temporary event subscription, use subscribe(..., group=None)"
         )
 
 

@@ -1,7 +1,7 @@
-"""The bus on RabbitMQ, by a data plane of our own: AMQP 0-9-1 on one `asyncio.Protocol`.
+"""The `Bus` implementation for RabbitMQ: a custom AMQP 0-9-1 client built on `asyncio.Protocol`.
 
-Read it from the top in `bus.py`, or from the bottom in `frames.py`. Between them are `connection.py`, with the channels
-on it, and what is done on these: `publisher.py` and `consumer.py`.
+`bus.py` is the top layer and `frames.py` is the bottom layer. In between, `connection.py` manages the connection and
+its channels, and `publisher.py` and `consumer.py` implement publishing and consuming on those channels.
 """
 
 from fogactors.bus.amqp.bus import AmqpBus

@@ -1,11 +1,11 @@
-"""The bus on RabbitMQ, with one connection to publish and one for everything else.
+"""The RabbitMQ bus, which uses one connection for publishing and another for everything else.
 
-A broker with a memory alarm stops reading from connections that publish, and consumers must be able to ack meanwhile.
-Rare operations (declare, inspect, purge) use the second connection as well, each on a channel of its own. A client
-library would need a third one, and could not declare exclusive queues for us: they belong to the connection that
-declares them.
+During a memory alarm, the broker stops reading from connections that publish, but consumers must still be able to ack.
+Infrequent operations (declare, inspect, purge) also use the second connection, each on a separate channel. Using a
+client library for them would require a third connection. The library also could not declare our exclusive queues,
+because those belong to the connection that declares them.
 
-Nothing here reconnects: `wait_lost` returns, the link that owns the bus fails, and its supervisor opens the bus again.
+The bus does not reconnect. When `wait_lost` returns, the link that owns the bus fails, and its supervisor restarts it.
 """
 
 from __future__ import annotations
@@ -43,20 +43,20 @@ from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 
 HEARTBEAT_S: Final = 30
-"""An event loop may be blocked for 30 s without losing its connection. A frozen broker is noticed within 90 s; a host
-that vanishes within 7 s, by the kernel."""
+"""The heartbeat interval. The event loop can be blocked for 30 s without losing the connection. Heartbeats detect a
+frozen broker within 90 s, and the kernel detects an unreachable host within 7 s."""
 CLOSE_S: Final = 1.0
-"""Time for the broker to confirm that a connection closes. The link that owns the bus has 3 s for all."""
+"""The timeout for the broker to confirm a connection close. The link that owns the bus allows 3 s in total."""
 DECLARE_TIMEOUT_S: Final = 60.0
-"""Time to declare one queue, exchange or binding: a majority of the cluster has to store it."""
+"""The timeout for declaring one queue, exchange or binding, which a majority of the cluster must store."""
 SENDING_MAX: Final = 1000
-"""Messages of `send` that may wait for the broker. Further ones are lost."""
+"""The maximum number of messages from `send` that may wait for the broker. Additional messages are dropped."""
 FIRST_CONFIRM_S: Final = 5.0
-"""Time for the first confirm on a new connection; longer than queues need to elect their leaders."""
+"""The timeout for the first confirm on a new connection. It is longer than a queue's leader election takes."""
 
 
 class AmqpBus:
-    """A `fogactors.bus.base.Bus` on a RabbitMQ cluster; `url` may name several hosts. It runs on asyncio only."""
+    """A `fogactors.bus.base.Bus` for a RabbitMQ cluster. `url` may list several hosts. It requires asyncio."""
 
     def __init__(self, url: str, *, name: str = "", max_body: int = MAX_BODY, heartbeat_s: int = HEARTBEAT_S) -> None:
         self.name = name or f"fogactors-{secrets.token_hex(4)}"
@@ -65,7 +65,7 @@ class AmqpBus:
         self.user = self._hosts.user
         self._max_body = max_body
         self._heartbeat_s = heartbeat_s
-        self._rng = random.Random()  # noqa: S311 - which host to try first
+        self._rng = random.Random()  # noqa: S311 - only shuffles the hosts
         self._last_good: int | None = None
         self._lost_host: int | None = None
         self._publishing: AmqpConnection | None = None
@@ -84,7 +84,7 @@ class AmqpBus:
         self._dropped_unresponsive = False
         self._sending: set[asyncio.Task[None]] = set()
 
-    # -- the connections
+    # -- connections
 
     @property
     def is_open(self) -> bool:
@@ -95,9 +95,11 @@ class AmqpBus:
         return self._publishing is not None and self._publishing.is_blocked
 
     async def open(self, timeout: float = 10.0) -> None:
-        """Connect to the host that worked last, or to another one; a host whose connection was lost is tried last.
-        Raises `AccessRefused` only if every host refuses: one that has just lost its data knows no users, but its peers
-        do."""
+        """Connect to one of the hosts, in the order given by `Hosts.order`.
+
+        Raises `AccessRefused` only if every host rejects the login. A node that has just lost its data has no users,
+        but its peers still do.
+        """
         deadline = anyio.current_time() + timeout
         with anyio.CancelScope() as scope:
             self._opening.add(scope)
@@ -105,12 +107,12 @@ class AmqpBus:
                 async with self._open_lock:
                     if self.is_open:
                         return
-                    await self._disconnect("opened anew")
+                    await self._disconnect("replaced by a new connection")
                     await self._open_any(deadline)
             finally:
                 self._opening.discard(scope)
         if scope.cancelled_caught:
-            raise BusUnavailable("closed by this client while it was opening")
+            raise BusUnavailable("closed by this client while connecting")
 
     async def _open_any(self, deadline: float) -> None:
         order = self._hosts.order(self._last_good, self._rng, lost=self._lost_host)
@@ -226,12 +228,14 @@ class AmqpBus:
         if not self.is_open:
             return "there was no connection to the broker"
         if self.is_blocked:
-            return "the broker has a memory or disk alarm and took no messages"
-        return "the broker did not confirm" if pending.sent else "the broker did not take it"
+            return "the broker has a memory or disk alarm and accepted no messages"
+        return "the broker did not confirm the message" if pending.sent else "the message could not be sent"
 
     async def _open_publisher(self, pending: Publish) -> Publisher:
-        """Return the channel to publish on. Waits for a connection, and opens the channel for the first publish and
-        after a channel error. Raises `TimeoutError` at the deadline."""
+        """Wait for a connection and return the publishing channel.
+
+        The channel is opened on the first publish and after a channel error. Raises `TimeoutError` at the deadline.
+        """
         rest = pending.due - anyio.current_time()
         with anyio.fail_after(rest):
             await self.wait_open()
@@ -256,18 +260,18 @@ class AmqpBus:
                 return publisher
 
     def _require_first_confirm(self) -> None:
-        """Give up the connection if it replaces a lost one and nothing is confirmed on it in time.
+        """Abort a replacement connection if the broker does not confirm any message on it in time.
 
-        While its queues elect leaders, a broker may accept a connection and not read from it until it has given up the
-        lost node, up to 14 s later; a newer connection is served at once. If that one is silent too, it is kept: the
-        connection is not the cause.
+        While queues elect leaders, a broker may accept a connection but not read from it until it has declared the
+        failed node down, up to 14 s later. A newer connection is served immediately. If the newer connection is also
+        unresponsive, it is kept, because the cause must lie elsewhere.
         """
         connection = self._publishing
 
         def check_confirmed() -> None:
             if connection and not (connection.has_confirmed or connection.is_blocked or connection.close_reason):
                 self._dropped_unresponsive = True
-                connection.abort(f"it confirmed nothing within {FIRST_CONFIRM_S:g} s")
+                connection.abort(f"the broker did not confirm any message within {FIRST_CONFIRM_S:g} s")
 
         if not self._dropped_unresponsive:
             start_timeout(asyncio.get_running_loop().time() + FIRST_CONFIRM_S, check_confirmed)
@@ -324,7 +328,7 @@ class AmqpBus:
             await channel.call(commands.Queue.Delete(queue=queue))
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
-        """Declare exchanges, queues and bindings. Their policies are set before, by `Management.apply_policies`."""
+        """Declare exchanges, queues and bindings. Set their policies first, with `Management.apply_policies`."""
         async with self._channel("declare the topology") as channel:
             for exchange in topology.exchanges:
                 declare = commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)
@@ -372,8 +376,8 @@ class AmqpBus:
 
 @contextmanager
 def _written(purpose: str) -> Generator[None]:
-    """Raise `Unroutable` for a name that is too long or has characters that pamqp refuses."""
+    """Raise `Unroutable` if pamqp rejects a name because it is too long or contains invalid characters."""
     try:
         yield
     except ValueError as error:
-        raise Unroutable(f"{purpose}: this cannot be written as AMQP: {error}") from error
+        raise Unroutable(f"{purpose}: cannot be encoded as AMQP: {error}") from error

@@ -1,9 +1,9 @@
 """A connection to RabbitMQ and its channels.
 
-One `asyncio.Protocol` reads and writes. It handles all frames of an incoming chunk in one pass, without a task or a
-queue, and sends everything that one turn of the event loop has written in one call.
+A single `asyncio.Protocol` handles all I/O. It processes the frames of each incoming chunk in one pass, without a task
+or a queue. Frames written during one event loop iteration are sent in a single call.
 
-Nothing here reconnects. When a channel or the connection closes, every pending call on it raises at once.
+The connection does not reconnect. When a channel or the connection closes, its pending calls raise immediately.
 """
 
 from __future__ import annotations
@@ -34,29 +34,31 @@ from fogactors.bus.amqp.frames import (
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, TopologyMismatch
 
 REPLY_TIMEOUT_S: Final = 10.0
-"""Time for the broker to answer a method."""
+"""The timeout for the broker's reply to a method."""
 BLOCKED_S: Final = 1.0
-"""A timer that is so late means that the event loop was blocked."""
+"""If a timer fires this many seconds late, the event loop is assumed to have been blocked."""
 BACKLOG_BYTES: Final = 256 * 1024
-"""Bytes that may wait for the socket. Beyond that messages stay with their publishers, so that a broker that stops
-reading does not fill our memory."""
+"""The size limit of the write buffer. Above it, publishers wait, so that memory use stays bounded if the broker stops
+reading."""
 SILENT_TICKS: Final = 5
-"""Half heartbeats without a byte from the broker until the connection is given up. They are counted, not timed, so that
-a blocked event loop does not give up a healthy broker."""
+"""The number of half heartbeat intervals without data from the broker after which the connection is aborted. Counting
+ticks instead of elapsed time prevents a blocked event loop from dropping a healthy connection."""
 TCP_USER_TIMEOUT_MS: Final = 4000
-"""Time until the kernel reports a host that acknowledges nothing. Short enough for publishers to be on another host
-within 5 s, long enough for a radio link that is down for a moment."""
+"""How long the kernel waits for a TCP acknowledgment before it reports an error. This is short enough for publishers to
+fail over within 5 s, and long enough to survive a brief outage of a radio link."""
 KEEPALIVE_IDLE_S: Final = 2
 KEEPALIVE_INTERVAL_S: Final = 1
-"""Probes on an idle connection, so that the kernel notices there too; heartbeats alone take over a minute."""
+"""Keepalive probes let the kernel detect a dead host on an idle connection too. Heartbeats alone take over a minute."""
 
 
 @dataclass(frozen=True, slots=True)
 class CloseReason:
-    """Why a channel or a connection is closed.
+    """The reason why a channel or connection closed.
 
-    `code`: the broker's error code if it closed this channel only, 0 if the whole connection is closed. `by_client`: we
-    closed it ourselves.
+    Attributes:
+        text: A description of the reason.
+        code: The broker's reply code if it closed only this channel, or 0 if the whole connection is closed.
+        by_client: Whether this client initiated the close.
     """
 
     text: str
@@ -83,10 +85,10 @@ BY_CLIENT: Final = CloseReason("closed by this client", by_client=True)
 
 
 class AmqpChannel:
-    """A channel: sends methods, waits for their replies, and puts incoming messages together.
+    """A channel that sends methods, waits for their replies, and reassembles incoming messages.
 
-    The broker closes a channel for any mistake, so every use has a channel of its own. `purpose` begins each error
-    text.
+    The broker closes a channel after any error, so each operation uses a separate channel. `purpose` is the prefix of
+    the channel's error messages.
     """
 
     def __init__(self, connection: AmqpConnection, purpose: str) -> None:
@@ -117,7 +119,7 @@ class AmqpChannel:
         return await self.wait_reply(timeout)
 
     async def wait_reply(self, timeout: float = REPLY_TIMEOUT_S) -> Any:
-        """Return the next reply; the broker answers in the order of the calls."""
+        """Return the next reply. The broker replies in the order of the calls."""
         future: asyncio.Future[Frame | CloseReason | None] = self.connection.loop.create_future()
         self._replies.append(future)
         timer = start_timeout(self.connection.loop.time() + timeout, resolve, future, None)
@@ -126,7 +128,7 @@ class AmqpChannel:
         finally:
             timer.cancel()
         if reply is None:
-            raise BusUnavailable(f"{self.purpose}: the broker did not answer within {timeout:g} s")
+            raise BusUnavailable(f"{self.purpose}: the broker did not reply within {timeout:g} s")
         if isinstance(reply, CloseReason):
             raise reply.error(self.purpose)
         return reply
@@ -140,7 +142,7 @@ class AmqpChannel:
             self.send(commands.Channel.Close(200, "", 0, 0))
 
     def mark_closed(self, reason: CloseReason) -> None:
-        """End all pending calls, once."""
+        """Mark the channel as closed and fail its pending calls, unless it is already closed."""
         if self.close_reason is None:
             self.close_reason = reason
             for future in self._replies:
@@ -148,7 +150,7 @@ class AmqpChannel:
             self.on_closed(reason)
 
     def on_closed(self, reason: CloseReason) -> None:
-        """Do what a kind of channel must do when it is closed."""
+        """Clean up after the channel closes. Subclasses override this method."""
 
     # -- incoming frames
 
@@ -156,7 +158,7 @@ class AmqpChannel:
         match read_method(payload):
             case commands.Channel.Close() as close:
                 self.send(commands.Channel.CloseOk())
-                if self.close_reason is None:  # else we sent a close too, and its reply is still to come
+                if self.close_reason is None:  # Otherwise we also sent a close and must still wait for its reply.
                     self.connection.remove(self)
                     self.mark_closed(CloseReason(close.reply_text, close.reply_code or 0))
             case commands.Channel.CloseOk():
@@ -187,7 +189,7 @@ class AmqpChannel:
 
 
 class ControlChannel(AmqpChannel):
-    """Channel 0, which is about the connection itself."""
+    """Channel 0, which carries the methods that control the connection itself."""
 
     def on_method(self, payload: bytes) -> None:
         match read_method(payload):
@@ -219,7 +221,7 @@ class AmqpConnection(asyncio.Protocol):
         self.is_blocked = False
         """Whether the broker has a memory or disk alarm and accepts no messages."""
         self.has_confirmed = False
-        """Whether the broker has ever confirmed or refused a message."""
+        """Whether the broker has confirmed or rejected any message on this connection."""
         self.on_closed: Callable[[str], None] = _ignore
         self.on_writable: Callable[[], None] = _ignore
         """Called when `is_writable` may have become true."""
@@ -247,7 +249,7 @@ class AmqpConnection(asyncio.Protocol):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
 
     def tune(self, frame_max: int, channel_max: int, heartbeat_s: int) -> None:
-        """Apply the negotiated limits; 0 means none."""
+        """Apply the negotiated limits. A value of 0 means no limit."""
         self.frame_max = self._reader.frame_max = frame_max or 131_072
         self._channel_max = channel_max or 65_535
         if heartbeat_s:
@@ -258,8 +260,8 @@ class AmqpConnection(asyncio.Protocol):
     def add(self, channel: AmqpChannel) -> int:
         """Register a channel and return its number.
 
-        The first is the control channel, number 0. The others take the numbers in turn, so that a late frame for a
-        closed channel does not reach a new one.
+        The first channel is the control channel, number 0. The other numbers are assigned in rotation, so that a late
+        frame for a closed channel does not reach a new one.
         """
         if len(self._channels) > self._channel_max:
             raise BusUnavailable(f"{channel.purpose}: all {self._channel_max} channels of the connection are in use")
@@ -296,7 +298,7 @@ class AmqpConnection(asyncio.Protocol):
     # -- writing
 
     def write(self, frames: bytes) -> None:
-        """Send frames at the end of this turn of the event loop."""
+        """Send frames at the end of the current event loop iteration."""
         if not self._unwritten:
             self.loop.call_soon(self._flush)
         self._unwritten.append(frames)
@@ -328,9 +330,9 @@ class AmqpConnection(asyncio.Protocol):
         self.on_writable()
 
     def _heartbeat_tick(self, pause_s: float) -> None:
-        """Send a heartbeat if nothing else was sent, and give up a broker that is silent."""
+        """Send a heartbeat if nothing else was sent, and abort the connection if the broker is unresponsive."""
         if self._silent_ticks == SILENT_TICKS:
-            self.abort("nothing came from the broker for too long")
+            self.abort("the broker missed too many heartbeats")
             return
         self._silent_ticks += 1
         if not self._has_written:
@@ -347,7 +349,7 @@ class AmqpConnection(asyncio.Protocol):
             self.control.send(commands.Connection.Close(200, "", 0, 0))
 
     def close_socket(self, reason: str, code: int = 0) -> None:
-        """Close the socket when everything written is sent."""
+        """Close the socket after sending all buffered data."""
         self.close_code = code
         self._mark_closed(CloseReason(reason))
         self._flush()
@@ -355,7 +357,7 @@ class AmqpConnection(asyncio.Protocol):
             self._transport.close()
 
     def abort(self, reason: str) -> None:
-        """Close the socket at once and drop what is not sent."""
+        """Close the socket immediately and discard unsent data."""
         self._mark_closed(CloseReason(reason))
         if self._transport is None:
             resolve(self.closed, None)
@@ -375,7 +377,7 @@ class AmqpConnection(asyncio.Protocol):
             self._heartbeat.cancel()
         for channel in list(self._channels.values()):
             channel.mark_closed(reason)
-            if channel is not self.control:  # it still receives the reply to our close
+            if channel is not self.control:  # The control channel must still receive the reply to our close.
                 self.remove(channel)
         self.on_closed(reason.text)
 
@@ -383,16 +385,19 @@ class AmqpConnection(asyncio.Protocol):
 def resolve(future: asyncio.Future[Any], result: Any) -> None:
     """Set a result unless the future is done.
 
-    Errors are set as results too. As exceptions they would be logged as "never retrieved" whenever the waiting task is
-    cancelled at the same moment.
+    Errors are also set as results. If they were set as exceptions, asyncio would log them as "never retrieved" whenever
+    the waiting task is cancelled at the same moment.
     """
     if not future.done():
         future.set_result(result)
 
 
 def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
-    """Call `callback` at the loop time `due`, or a second later if the event loop was blocked at that time: then the
-    reply may have arrived and only not been read. The second call cannot be cancelled."""
+    """Call `callback` at the event loop time `due`.
+
+    If the event loop was blocked at that time, the reply may have arrived but not been read yet, so the call is
+    postponed by one second. A postponed call cannot be cancelled.
+    """
     loop = asyncio.get_running_loop()
 
     def fire() -> None:
@@ -405,9 +410,9 @@ def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyn
 
 
 class Timeouts:
-    """The deadlines of many futures, with one timer for all: a timer for each costs more than the future.
+    """The deadlines of many futures, which share one timer because a timer costs more than a future.
 
-    As with `start_timeout`, those that are due while the event loop is blocked get a second more.
+    As with `start_timeout`, deadlines that pass while the event loop is blocked are extended by one second.
     """
 
     def __init__(self) -> None:
@@ -417,7 +422,7 @@ class Timeouts:
         self._fires_at = math.inf
 
     def start(self, future: asyncio.Future[Any], due: float) -> None:
-        """Resolve a future with `None` at the loop time `due`, unless `remove` is called before."""
+        """Resolve a future with `None` at the event loop time `due`, unless `remove` is called first."""
         self._due[future] = due
         if due < self._fires_at:
             self._schedule_at(due)
@@ -442,7 +447,7 @@ class Timeouts:
 
 
 def describe(error: Exception) -> str:
-    """Return an error of the network in one line, in the system's own words if it has any."""
+    """Describe a network error in one line, using the operating system's message if there is one."""
     if isinstance(error, ssl.SSLError):
         return f"TLS: {error.reason}"
     if isinstance(error, OSError) and error.errno:

@@ -17,9 +17,9 @@ from fogactors.wire.codec import JSON
 from fogactors.wire.topology import is_delay_queue
 
 CLOSE_S: Final = 3.0
-"""Time for the broker to confirm that a consumer ends."""
+"""The timeout for the broker to confirm that a consumer is cancelled or closed."""
 CONSUMER_TAG: Final = "fogactors"
-"""The same for all: a channel has only one consumer."""
+"""The tag of every consumer. It need not be unique, because each channel has only one consumer."""
 
 _DELIVER: Final = commands.Basic.Deliver.index.to_bytes(4)
 _CANCEL: Final = commands.Basic.Cancel.index.to_bytes(4)
@@ -28,8 +28,8 @@ _CANCEL: Final = commands.Basic.Cancel.index.to_bytes(4)
 class AmqpConsumer(AmqpChannel):
     """A `fogactors.bus.base.Consumer`: a subscription and its channel.
 
-    When the broker cancels the consumer, the channel is closed too. On RabbitMQ 4.3 a late ack on such a channel
-    settles nothing, and revives a consumer whose deliveries reach nobody.
+    When the broker cancels the consumer, this class also closes the channel. On RabbitMQ 4.3, a late ack on such a
+    channel would settle nothing and would revive the consumer, whose deliveries would then never be handled.
     """
 
     def __init__(
@@ -55,8 +55,8 @@ class AmqpConsumer(AmqpChannel):
         await self.open()
         await self.call(commands.Basic.Qos(prefetch_count=prefetch))
         await self.call(commands.Basic.Consume(queue=self.queue, consumer_tag=CONSUMER_TAG, arguments=arguments))
-        if self.close_reason is not None:  # closed right after the reply: raise instead of calling `on_lost`
-            raise BusUnavailable(f"{self.purpose}: lost at once: {self.close_reason.text}")
+        if self.close_reason is not None:  # The channel closed right after the reply, so `on_lost` was not called.
+            raise BusUnavailable(f"{self.purpose}: the consumer was lost immediately: {self.close_reason.text}")
         self._is_subscribed = True
 
     async def cancel(self) -> None:
@@ -65,8 +65,8 @@ class AmqpConsumer(AmqpChannel):
             try:
                 await self.call(commands.Basic.Cancel(consumer_tag=CONSUMER_TAG), CLOSE_S)
             finally:
-                # Only now: messages that arrive before the broker's reply must be settled too, or each is charged a
-                # delivery when the channel closes.
+                # Keep the handler until the broker replies. Messages that arrive before the reply must be settled
+                # too, or their delivery counts increase when the channel closes.
                 self._on_delivery = None
 
     async def close(self) -> None:
@@ -76,8 +76,10 @@ class AmqpConsumer(AmqpChannel):
     # -- settling
 
     def ack(self, tag: int) -> None:
-        """Ack a delivery, together with all others of this turn of the event loop: one frame for many costs less here,
-        and one command in the queue's log instead of many there."""
+        """Acknowledge a delivery, batched with the other acks from the same event loop iteration.
+
+        One frame for many acks is cheaper for the client, and adds only one command to the queue's log on the broker.
+        """
         if not self._acks:
             self.connection.loop.call_soon(self._send_acks)
         self._acks.add(tag)
@@ -115,11 +117,11 @@ class AmqpConsumer(AmqpChannel):
         self._is_subscribed = False
 
     def _run(self, handler: Callable[[Any], None], argument: Any) -> None:
-        """Call a handler, which must not raise: without this guard its exception would end the connection."""
+        """Call a handler and report any exception, which would otherwise close the connection."""
         try:
             handler(argument)
         except Exception as error:
-            context = {"message": f"{self.purpose}: a handler raised", "exception": error}
+            context = {"message": f"{self.purpose}: a handler raised an exception", "exception": error}
             self.connection.loop.call_exception_handler(context)
 
 
@@ -137,7 +139,7 @@ class AmqpDelivery:
 
     @cached_property
     def _properties(self) -> dict[str, Any]:
-        """All properties. Most deliveries are handled without them."""
+        """The message properties, decoded lazily because most deliveries do not need them."""
         return read_properties(self._header)
 
     @property
@@ -185,14 +187,14 @@ class AmqpDelivery:
         count = self._headers.get("x-delivery-count") if has_headers(self._header) else None
         if isinstance(count, int) and count >= 0:
             return count
-        # Missing on a first delivery, and on 4.3 also after a return that does not count.
+        # The header is missing on a first delivery. RabbitMQ 4.3 also omits it after a requeue that it does not count.
         return None if self.redelivered else 0
 
     @property
     def death(self) -> Death | None:
         deaths = self._headers.get("x-death")
         for entry in cast("list[Any]", deaths) if isinstance(deaths, list) else ():
-            # Publishers can set this header too, to anything.
+            # Publishers can set this header to any value, so each entry must be validated.
             match entry:
                 case {
                     "queue": str(queue),
@@ -222,7 +224,7 @@ class AmqpDelivery:
             self._consumer.reject(self._tag, requeue=True)
 
     def _mark_settled(self) -> bool:
-        """Count a settle, and return whether it is the first and the channel is open."""
+        """Record an attempt to settle, and return whether it is the first attempt and the channel is still open."""
         consumer = self._consumer
         if self._is_settled or consumer.close_reason is not None:
             consumer.stats.stale_settles += 1
@@ -233,10 +235,10 @@ class AmqpDelivery:
 
 
 class Acks:
-    """The acked tags of a channel that the broker has not been told.
+    """The acks of a channel that have not been sent to the broker yet.
 
-    An ack with `multiple` settles a tag and all tags below it, so it may only be sent when all of these are settled.
-    Tags count from 1 without gaps.
+    An ack with `multiple` settles its tag and all lower tags, so it may be sent only when all of those are settled.
+    Tags are consecutive and start at 1.
     """
 
     def __init__(self) -> None:
@@ -254,7 +256,7 @@ class Acks:
         self.skip(tag)
 
     def skip(self, tag: int) -> None:
-        """Take note of a tag that is settled by a reject."""
+        """Mark a tag as settled without sending an ack for it, as after a reject."""
         self._above.add(tag)
         while self._lowest in self._above:
             self._above.remove(self._lowest)

@@ -1,11 +1,11 @@
-"""AMQP 0-9-1 on the wire.
+"""The AMQP 0-9-1 wire format.
 
-The socket carries frames: type (1 byte), channel (2), size (4), payload, 0xCE. A message takes several of them: a
-method (`basic.publish` or `basic.deliver`), a content header with the body's size and the properties, and the body,
-split into as many frames as it needs. An empty body has none.
+A frame consists of a type (1 byte), a channel number (2 bytes), a size (4 bytes), the payload, and the end marker 0xCE.
+A message spans several frames: a method (`basic.publish` or `basic.deliver`), a content header with the body size and
+the properties, and as many body frames as needed. An empty body has no body frames.
 
-pamqp encodes and decodes the methods. Only what every message needs is written by hand: splitting the stream into
-frames, publishes, acks and properties.
+pamqp encodes and decodes most methods. Only the code that runs for every message is handwritten: it splits the stream
+into frames and handles publishes, acks and properties.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class FrameError(Exception):
     """The peer sent something that is not AMQP 0-9-1."""
 
     code: Final = 501
-    """AMQP's own code for it: frame error."""
+    """The AMQP reply code for a frame error."""
 
 
 class FrameReader:
-    """Splits a byte stream into frames."""
+    """A parser that splits a byte stream into frames."""
 
     def __init__(self) -> None:
         self.frame_max = INITIAL_FRAME_MAX
@@ -51,16 +51,16 @@ class FrameReader:
         """Yield `(type, channel, payload)` for each frame that is complete. Raises `FrameError`."""
         buffer = self._rest + data if self._rest else data
         at, size, unpack = 0, len(buffer), _HEAD.unpack_from
-        while size - at >= 7:  # type, channel and size of a frame are here
+        while size - at >= 7:  # The buffer holds the next frame's type, channel and size.
             kind, channel, length = unpack(buffer, at)
             start = at + 7
             end = start + length
             if end >= size:
-                if length > self.frame_max:  # these bytes are no length, but HTTP or a TLS alert
-                    raise FrameError(f"it sent {buffer[at : at + 8]!r}")
+                if length > self.frame_max:  # This is not a frame size. The peer probably sent HTTP or a TLS alert.
+                    raise FrameError(f"received an invalid frame header {buffer[at : at + 8]!r}")
                 break
             if buffer[end] != _END[0]:
-                raise FrameError(f"a frame ends with byte {buffer[end]}")
+                raise FrameError(f"received a frame with the invalid end marker {buffer[end]}")
             yield kind, channel, buffer[start:end]
             at = end + 1
         self._rest = buffer[at:]
@@ -69,7 +69,7 @@ class FrameReader:
 # -- methods
 
 TAG_AND_FLAG: Final = Struct(">QB")
-"""A delivery tag and a bit: `basic.ack` (multiple), `basic.deliver` (redelivered)."""
+"""A delivery tag followed by a flag: `multiple` in `basic.ack`, or `redelivered` in `basic.deliver`."""
 _ACK: Final = Struct(">BHIIQBB")
 
 
@@ -87,13 +87,13 @@ _DELIVER: Final = commands.Basic.Deliver.index.to_bytes(4)
 
 
 def deliver_frame(channel: int, consumer: str, tag: int, redelivered: bool, exchange: str, key: str) -> bytes:
-    """Return the first frame of a message on its way to a consumer. Raises `OverflowError` for text over 255 bytes."""
+    """Return the `basic.deliver` frame of a message. Raises `OverflowError` for strings over 255 bytes."""
     flags = TAG_AND_FLAG.pack(tag, redelivered)
     return frame_of(METHOD, channel, b"".join((_DELIVER, _short(consumer), flags, _short(exchange), _short(key))))
 
 
 def read_publish(payload: bytes) -> tuple[str, str, bool]:
-    """Return exchange, routing key and whether the message is mandatory."""
+    """Return the exchange, routing key and mandatory flag of a `basic.publish` payload."""
     end = 7 + payload[6]
     after = end + 1 + payload[end]
     return str(payload[7:end], "utf-8"), str(payload[end + 1 : after], "utf-8"), bool(payload[after] & 1)
@@ -103,7 +103,7 @@ def read_publish(payload: bytes) -> tuple[str, str, bool]:
 
 _PUBLISH: Final = commands.Basic.Publish.index.to_bytes(4) + b"\x00\x00"
 _CONTENT: Final = Struct(">HHQH")
-"""Class (basic), weight (unused), size of the body, and one flag for each property that follows."""
+"""The start of a content header: class ID, weight (unused), body size, and a flag for each property that follows."""
 _FLAGS: Final = commands.Basic.Properties.flags
 _ALWAYS: Final = _FLAGS["content_type"] | _FLAGS["delivery_mode"] | _FLAGS["message_id"]
 
@@ -112,7 +112,7 @@ def publish_frames(channel: int, exchange: str, key: str, message: Message, mess
     """Return the two frames before the body. Raises `ValueError` or `OverflowError` for text over 255 bytes."""
     flags = _ALWAYS
     properties = _short(message.content_type) + (b"\x02" if message.persistent else b"\x01")
-    # The order of the specification.
+    # The properties must be written in the order that the specification defines.
     if message.priority is not None:
         flags |= _FLAGS["priority"]
         properties += message.priority.to_bytes()
@@ -140,7 +140,7 @@ def _method_frame(channel: int, exchange: str, key: str, mandatory: bool) -> byt
 
 
 def _short(text: str) -> bytes:
-    """Return a text behind one byte with its length."""
+    """Encode an AMQP short string: a length byte followed by the UTF-8 text."""
     data = text.encode()
     return len(data).to_bytes() + data
 
@@ -150,7 +150,7 @@ def frame_of(kind: int, channel: int, payload: bytes) -> bytes:
 
 
 def body_frames(channel: int, body: bytes, frame_max: int) -> bytes:
-    max_size = frame_max - 8  # a frame's other bytes
+    max_size = frame_max - 8  # The frame header and end marker take 8 bytes.
     parts = (body,) if 0 < len(body) <= max_size else [body[at : at + max_size] for at in range(0, len(body), max_size)]
     return b"".join([piece for part in parts for piece in (_HEAD.pack(BODY, channel, len(part)), part, _END)])
 
@@ -160,20 +160,20 @@ def read_body_size(header: bytes) -> int:
 
 
 def is_json(header: bytes) -> bool:
-    """Return whether a content header says that the body is JSON, as nearly all do. The content type comes first."""
+    """Return whether the content type is JSON, as it nearly always is. It is the first property in the header."""
     return header.startswith(_JSON_TYPE, _CONTENT.size) and header[_CONTENT.size - 2] >= 0x80
 
 
 def has_headers(header: bytes) -> bool:
-    """Return whether a content header has a table of headers."""
+    """Return whether a content header contains the `headers` table."""
     return header[_CONTENT.size - 2] & 0x20 > 0
 
 
 def read_properties(header: bytes) -> dict[str, Any]:
     """Return the properties in the payload of a content header, without those that cannot be decoded.
 
-    The broker passes properties on unchecked, so they may hold text that is not UTF-8 or values of unknown types.
-    Timestamps are skipped: nothing uses them, and some publishers write microseconds, which no `datetime` can hold.
+    The broker does not validate properties, so they may contain invalid UTF-8 or values of unknown types. Timestamps
+    are skipped because nothing uses them, and some publishers send microseconds, which overflow `datetime`.
     """
     found: dict[str, Any] = {}
     at = _CONTENT.size
@@ -194,13 +194,13 @@ def read_properties(header: bytes) -> dict[str, Any]:
             start, at = at, at + 4 + int.from_bytes(header[at : at + 4])
             try:
                 found[name] = decode.field_table(header[start:at])[1]
-            except Exception:  # noqa: S112 - the decoder raises many types for a table that is malformed
+            except Exception:  # noqa: S112 - a malformed table can raise many exception types
                 continue
     return found
 
 
 @lru_cache
 def _present(flags: int) -> list[tuple[str, str]]:
-    """Return name and type of each property that has its flag set."""
+    """Return the name and type of each property whose flag is set."""
     kind = commands.Basic.Properties
     return [(name, kind.amqp_type(name)) for name in kind.attributes() if flags & _FLAGS[name]]

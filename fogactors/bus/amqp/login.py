@@ -1,4 +1,4 @@
-"""Opening a connection: TCP, TLS, AMQP's handshake, and what each refusal means."""
+"""Open a connection (TCP, TLS and the AMQP handshake), and convert failures to errors."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fogactors.bus.hosts import Hosts
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 
 CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
-"""The properties that identify our clients. `fogactors up` rejects those with another `up_protocol`."""
+"""The properties that identify our clients. `fogactors up` rejects clients with a different `up_protocol`."""
 CAPABILITIES: Final[FieldTable] = {
     "authentication_failure_close": True,
     "basic.nack": True,
@@ -25,9 +25,9 @@ CAPABILITIES: Final[FieldTable] = {
     "consumer_cancel_notify": True,
     "publisher_confirms": True,
 }
-"""RabbitMQ's extensions to AMQP that we support. It uses only those that a client names."""
+"""The RabbitMQ extensions to AMQP that we support. The broker uses only those that a client lists."""
 HOST_TIMEOUT_S: Final = 2.0
-"""Time to connect to one host while there are others to try."""
+"""The timeout for connecting to one host while other hosts remain to be tried."""
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ async def connect_any(
             failures.append(error)
     if len(failures) == 1:
         raise failures[0]
-    text = f"no broker of {hosts} can be used: {'; '.join(map(str, failures))}"
+    text = f"cannot connect to any broker in {hosts}: {'; '.join(map(str, failures))}"
     raise AccessRefused(text) if all(isinstance(error, AccessRefused) for error in failures) else BusUnavailable(text)
 
 
@@ -59,22 +59,22 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
     """Connect to one host and log in.
 
     Args:
-        name: the connection's name on the broker's management page.
-        heartbeat_s: heartbeat interval in seconds; 0 turns heartbeats off.
-        timeout: seconds for everything together.
+        name: The connection name on the broker's management page.
+        heartbeat_s: The heartbeat interval in seconds, or 0 to disable heartbeats.
+        timeout: The total time in seconds to connect and log in.
 
     Raises:
-        AccessRefused: trying again does not help.
-        BusUnavailable: trying again may help.
+        AccessRefused: The failure is permanent, so retrying will not help.
+        BusUnavailable: The failure may be temporary.
     """
     host, port = hosts.hosts[index]
     address = f"{host}:{port}"
-    connection, late = AmqpConnection(address), "did not answer"
+    connection, late = AmqpConnection(address), "did not respond"
     with anyio.CancelScope() as scope:
         timer = start_timeout(connection.loop.time() + timeout, scope.cancel)
         try:
             await _open_socket(connection, hosts, host, port)
-            late = "accepts connections, but is it a broker? It did not speak AMQP"
+            late = "may not be a broker: it accepted the connection but did not complete the AMQP handshake"
             await _handshake(connection, hosts, name, heartbeat_s)
             return connection
         except BaseException as error:
@@ -100,9 +100,9 @@ async def _open_socket(connection: AmqpConnection, hosts: Hosts, host: str, port
 def socket_error(address: str, error: OSError) -> BusError:
     """Return the error for a failed TCP connection or TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return AccessRefused(f"{address} shows a certificate that is not trusted: {error.verify_message}")
+        return AccessRefused(f"{address} presented an untrusted certificate: {error.verify_message}")
     if isinstance(error, ssl.SSLError):
-        return AccessRefused(f"{address} does not speak TLS here ({error.reason}); is it amqp:// or another port?")
+        return AccessRefused(f"{address} failed the TLS handshake ({error.reason}); check the port, or use amqp://")
     return BusUnavailable(f"{address}: {describe(error)}")
 
 
@@ -121,7 +121,7 @@ def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
         if certificate := options.get("certfile"):
             context.load_cert_chain(certificate, options.get("keyfile"))
     except OSError as error:  # includes ssl.SSLError
-        raise AccessRefused(f"{address}: the TLS files in the broker's URL cannot be used: {error}") from error
+        raise AccessRefused(f"{address}: cannot load the TLS files specified in the broker URL: {error}") from error
     if options.get("no_verify_ssl", "0") != "0":
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -134,7 +134,7 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     start = await control.wait_reply()
     mechanism = login_mechanism(hosts)
     if mechanism not in start.mechanisms.split():
-        raise AccessRefused(f"{control.purpose} offers no login by {mechanism}, only by {start.mechanisms}")
+        raise AccessRefused(f"{control.purpose} does not support {mechanism} login; it supports {start.mechanisms}")
     properties: Any = CLIENT | {"connection_name": name, "capabilities": CAPABILITIES}
     response = f"\0{hosts.user}\0{hosts.password}" if mechanism == "PLAIN" else ""
     tune = await control.call(commands.Connection.StartOk(properties, mechanism, response))
@@ -149,12 +149,12 @@ def login_error(address: str, hosts: Hosts, text: str, code: int) -> BusError:
     """Return the error for a connection that was closed during the handshake."""
     match code:
         case 403:
-            return AccessRefused(f"{address} refuses user {hosts.user!r}: wrong name or password ({text})")
+            return AccessRefused(f"{address} rejected the login of {hosts.user!r}: wrong user or password ({text})")
         case 530 if "limit" not in text:
             return AccessRefused(f"{address} has no virtual host {hosts.vhost!r} for this user: {text}")
         case FrameError.code:
             return AccessRefused(
-                f"{address} does not speak plain AMQP 0-9-1 ({text}); is it amqps://, or another port?"
+                f"{address} did not respond with unencrypted AMQP 0-9-1 ({text}); check the port, or use amqps://"
             )
         case _:
             return BusUnavailable(f"{address}: {text}")

@@ -16,8 +16,8 @@ from fogactors.bus.base import Message
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
 
 UNCONFIRMED_MAX: Final = 5000
-"""Messages in flight; further ones wait. It bounds how many are sent twice after a channel error, and by how many a
-queue can exceed its limit."""
+"""The maximum number of unconfirmed messages; additional publishes wait. This bounds the number of duplicates after a
+channel error, and how far a queue can exceed its length limit."""
 
 _ACK: Final = commands.Basic.Ack.index.to_bytes(4)
 _NACK: Final = commands.Basic.Nack.index.to_bytes(4)
@@ -27,7 +27,7 @@ _SIZE: Final = re.compile(r"message size (\d+) is larger")
 
 @dataclass(slots=True, eq=False)
 class Publish:
-    """A message on its way to the broker. `due` is its deadline in loop time."""
+    """A pending publish. `due` is its deadline in event loop time."""
 
     exchange: str
     key: str
@@ -36,13 +36,13 @@ class Publish:
     mandatory: bool
     due: float
     tag: int = 0
-    """Its number on the present channel; 0 until it is sent there."""
+    """The message's sequence number on the current channel, or 0 if it has not been sent on that channel."""
     sent: bool = False
-    """Whether it was sent on any channel."""
+    """Whether the message was sent on any channel."""
     frames: bytes = b""
-    """Everything except the body."""
+    """The encoded method and header frames, without the body."""
     outcome: asyncio.Future[bool | BusError | None] = field(init=False)
-    """What `Publisher.publish` returns or raises; `None` for a timeout."""
+    """The value or error for `Publisher.publish` to return or raise. `None` indicates a timeout."""
 
     def __str__(self) -> str:
         return f"publish to {self.exchange}, key {self.key}"
@@ -60,7 +60,7 @@ class Publisher(AmqpChannel):
         self._last_tag = 0
         self._unconfirmed: dict[int, Publish] = {}
         self._waiting: dict[Publish, None] = {}
-        """Not sent yet, in order. A dict, so that one whose deadline has passed can be removed quickly."""
+        """The unsent publishes, in order. A dict allows fast removal when a deadline passes."""
         self._timeouts = Timeouts()
         connection.on_writable = self._send_waiting
 
@@ -69,14 +69,17 @@ class Publisher(AmqpChannel):
         await self.call(commands.Confirm.Select(), timeout)
 
     async def publish(self, it: Publish) -> bool:
-        """Return true when the broker has the message, false when another publisher's mistake has closed the channel:
-        then publish it again on a new one. Raises `BusError`, and `TimeoutError` at the deadline."""
-        if self.close_reason is not None:  # a frame on a closed channel would end the connection
+        """Publish a message, and return true once the broker has confirmed it.
+
+        Return false if an error in another publish closed the channel. The caller should then retry on a new channel.
+        Raises `BusError`, or `TimeoutError` at the deadline.
+        """
+        if self.close_reason is not None:  # Sending a frame on a closed channel would close the connection.
             return False
         try:
             it.frames = publish_frames(self.number, it.exchange, it.key, it.message, it.message_id, it.mandatory)
         except (ValueError, OverflowError) as error:
-            text = f"{it}: this cannot be written as AMQP, where a text has at most 255 bytes: {error}"
+            text = f"{it}: cannot be encoded as AMQP, which limits names and properties to 255 bytes: {error}"
             raise Unroutable(text, unsent=it.message) from error
         it.tag = 0
         it.outcome = outcome = self.connection.loop.create_future()
@@ -112,7 +115,7 @@ class Publisher(AmqpChannel):
         self._unconfirmed[it.tag] = it
         self.connection.write(it.frames + body_frames(self.number, it.message.body, self.connection.frame_max))
 
-    # -- the broker's answers
+    # -- replies from the broker
 
     def on_method(self, payload: bytes) -> None:
         if payload.startswith(_ACK):
@@ -120,7 +123,7 @@ class Publisher(AmqpChannel):
                 resolve(it.outcome, True)
         elif payload.startswith(_NACK):
             for it in self._take_confirmed(payload):
-                text = f"{it}: the broker refused it; the queue is full or unavailable"
+                text = f"{it}: the broker rejected the message because the queue is full or unavailable"
                 resolve(it.outcome, QueueFull(text, unsent=it.message))
         elif payload.startswith(_RETURN):
             self._method = payload
@@ -128,7 +131,7 @@ class Publisher(AmqpChannel):
             super().on_method(payload)
 
     def _take_confirmed(self, payload: bytes) -> list[Publish]:
-        """Return the publishes that an ack or a nack is about."""
+        """Remove and return the publishes that an ack or nack covers."""
         self.connection.has_confirmed = True
         tag, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
         tags = list(takewhile(tag.__ge__, self._unconfirmed)) if multiple else (tag,)
@@ -137,27 +140,31 @@ class Publisher(AmqpChannel):
         return taken
 
     def on_message(self, method: bytes, header: bytes, body: bytes) -> None:
-        """Handle a message that the broker returns because no queue takes it. It comes before its ack and without its
-        tag, so it is found by what was published."""
+        """Handle a message that the broker returned as unroutable.
+
+        The return arrives before the ack and has no tag, so it is matched by exchange, routing key and message ID.
+        """
         returned: Any = read_method(method)
         what = (returned.exchange, returned.routing_key, read_properties(header).get("message_id"))
         for tag, it in self._unconfirmed.items():
             if it.mandatory and (it.exchange, it.key, it.message_id) == what:
                 del self._unconfirmed[tag]
-                resolve(it.outcome, Unroutable(f"{it}: no queue takes it", unsent=it.message))
+                resolve(it.outcome, Unroutable(f"{it}: no queue is bound for this routing key", unsent=it.message))
                 return
 
     def on_closed(self, reason: CloseReason) -> None:
         pending = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()
-        self._waiting.clear()  # or they would still be sent on the closed channel
+        self._waiting.clear()  # Otherwise they would still be sent on the closed channel.
         for it in pending:
             resolve(it.outcome, _closure_error(it, reason))
 
 
 class Sender(AmqpChannel):
-    """The channel for messages that nobody waits for. It has no confirms, which cost the broker and us as much as the
-    messages."""
+    """The channel for fire-and-forget messages.
+
+    It does not use confirms, which cost the broker and the client as much as the messages themselves.
+    """
 
     def __init__(self, connection: AmqpConnection) -> None:
         super().__init__(connection, "open a channel to send")
@@ -172,7 +179,7 @@ class Sender(AmqpChannel):
                 self.start_closing()
 
     def send_nowait(self, exchange: str, key: str, message: Message, message_id: str) -> bool:
-        """Send a message. Return false if that is not possible now. The key must fit."""
+        """Send a message, or return false if the channel is not ready. The caller must check the key's length."""
         if not self._is_open or self.close_reason is not None or not self.connection.is_writable:
             return False
         frames = publish_frames(self.number, exchange, key, message, message_id, mandatory=False)
@@ -183,8 +190,8 @@ class Sender(AmqpChannel):
 def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
     """Return the error for a publish whose channel was closed, or false if another publish was the cause.
 
-    The broker describes the cause only in words. An error that names no publish is everybody's: if it were nobody's,
-    the publisher that causes it would retry for ever and close the channel for all others each time.
+    The broker identifies the cause only in its reply text. An error that identifies no publish fails every sent
+    publish. Otherwise, the publish that caused it would be retried forever, closing the shared channel each time.
     """
     text, message, size = reason.text, it.message, _SIZE.search(reason.text)
     match reason.code:
@@ -199,6 +206,6 @@ def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
                 return False
             if reason.code == 403:
                 return AccessRefused(f"{it}: {text}", unsent=message)
-            return Unroutable(f"{it}: there is no such exchange", unsent=message)
+            return Unroutable(f"{it}: the exchange does not exist", unsent=message)
         case _:
             return it.unavailable(text)

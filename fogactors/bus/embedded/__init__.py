@@ -1,4 +1,4 @@
-"""A broker inside the process, for `fogactors.bus.embedded.client.MemoryBus`."""
+"""An in-process message broker. `fogactors.bus.embedded.client.MemoryBus` is its client."""
 
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.faults import Faults

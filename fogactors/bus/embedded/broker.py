@@ -34,7 +34,7 @@ from fogactors.wire.topology import RPC_PREFIX, Binding, Exchange, Policy, Queue
 
 
 def _loop_time() -> float:
-    """Return the event loop's time. On asyncio also in callbacks, where anyio may not know which library runs."""
+    """Return the event loop's time. On asyncio, this also works in callbacks, where anyio may not detect a backend."""
     try:
         return asyncio.get_running_loop().time()
     except RuntimeError:
@@ -42,24 +42,24 @@ def _loop_time() -> float:
 
 
 class MemoryBroker:
-    """A broker in this process that behaves like RabbitMQ 4.3, as far as the system's topology needs it.
+    """An in-process broker that implements the parts of RabbitMQ 4.3 that the fogactors topology needs.
 
-    ```python
-    async with MemoryBroker().running() as broker:
-        broker.declare(fog_topology())
-        bus = MemoryBus(broker)
-        await bus.open()
-    ```
+    For example::
 
-    Messages are routed and delivered within the call that publishes them. Only expiry and the retries of refused dead
-    letters need the background tasks of `running`.
+        async with MemoryBroker().running() as broker:
+            broker.declare(fog_topology())
+            bus = MemoryBus(broker)
+            await bus.open()
+
+    Messages are routed and delivered within the call that publishes them. The background tasks that `running` starts
+    are needed only to expire messages and to retry rejected dead letters.
 
     Args:
-        clock: returns seconds; by default the event loop's time.
-        skip: called when the broker is idle, with the seconds until the next delayed message, so that a test's clock
-            can skip them. By default nothing is skipped.
-        dead_letter_retry_s: seconds before a refused dead letter is retried. RabbitMQ's default is 180; we configure 5
-            there.
+        clock: A function that returns the current time in seconds. Defaults to the event loop's clock.
+        skip: Called when the broker is idle, with the number of seconds until the next delayed message is due, so that
+            a test clock can skip ahead. By default, no time is skipped.
+        dead_letter_retry_s: The number of seconds before a rejected dead letter is retried. Defaults to 5, the value
+            that fogactors configures in RabbitMQ instead of RabbitMQ's default of 180.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class MemoryBroker:
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[Self]:
-        """Keep the broker running during a block. Blocks may overlap, and the last one closes all connections."""
+        """Run the broker inside an `async with` block. Blocks may overlap; the last to exit closes all connections."""
         async with OwnedTaskGroup("embedded broker") as tasks:
             tasks.start_soon(self._run_loops)
             self._users += 1
@@ -101,22 +101,24 @@ class MemoryBroker:
             tasks.start_soon(self._timers.run, name="timers of the embedded broker")
             tasks.start_soon(self._idle.run, name="delays of the embedded broker")
 
-    # -- for the owner of the broker
+    # -- called by the owner of the broker
 
     def keep(self, journal: Journal) -> None:
-        """Take back what was here when the last process ended, and save everything from now on. Declare the queues of
-        the program before: they have the policies of this version."""
+        """Restore the state saved in a journal, and save all further changes to it.
+
+        Declare the program's queues first, so that they get the current policies instead of the saved ones.
+        """
         log = QueueLog(journal, self._timers.clock)
         topology = log.topology()
 
         def is_ours(each: Exchange | Queue) -> bool:
             existing = (self._exchanges if isinstance(each, Exchange) else self._queues).get(each.name)
-            return existing is None or existing.type == each.type  # otherwise this version has it with another type
+            return existing is None or existing.type == each.type  # If the type has changed, the new declaration wins.
 
         exchanges, queues = filter(is_ours, topology.exchanges), filter(is_ours, topology.queues)
         self.declare(Topology(tuple(exchanges), tuple(queues), families=topology.families))
         for binding in topology.bindings:
-            if binding.exchange in self._exchanges and self._has_target(binding):  # both are in this version, too
+            if binding.exchange in self._exchanges and self._has_target(binding):  # Both ends must still exist.
                 self._exchanges[binding.exchange].bind(binding)
         self._log = log
         for queue in self._queues.values():
@@ -130,7 +132,7 @@ class MemoryBroker:
                 in_memory += journal.read_now(ids)
         for saved in (*in_memory, *journal.returned):
             queue = self._restored_queue(saved.queue)
-            if queue.log is None:  # an older version saved calls, too
+            if queue.log is None:  # Older versions also saved remote calls.
                 journal.remove(saved.id)
             else:
                 queue.restore(log.decode(saved))
@@ -140,31 +142,34 @@ class MemoryBroker:
             self._pump.wake(queue)
 
     def _log_for(self, queue: MemoryQueue | MemoryStream) -> QueueLog | None:
-        """Return where the messages of a queue are saved. Calls are not: their callers are told when this process ends,
-        and call again."""
+        """Return the log that saves a queue's messages, or `None` if they are not saved.
+
+        Remote calls are not saved, because their callers are notified when this process exits and can call again.
+        """
         return None if queue.is_transient or queue.name.startswith(RPC_PREFIX) else self._log
 
     def _restored_queue(self, name: str) -> MemoryQueue | MemoryStream:
-        """Return a queue that has saved messages, also if nobody has declared it."""
+        """Return the queue for saved messages, declaring it if necessary."""
         if name not in self._queues:
             self.declare(Topology(queues=(Queue(name),)))
         return self._queues[name]
 
     @property
     def journal(self) -> Journal | None:
-        """Return where messages are saved, or `None` if they are in memory alone."""
+        """The journal that saves messages, or `None` if they are kept only in memory."""
         return None if self._log is None else self._log.journal
 
     def declare(self, topology: Topology, *, auto_delete: bool = False) -> None:
         """Create missing exchanges, queues and bindings. Existing queues keep their policies.
 
         Args:
-            topology: what to create.
-            auto_delete: delete new exchanges with their last binding, and new queues with their last consumer. They
-                are not saved.
+            topology: The exchanges, queues and bindings to create.
+            auto_delete: Whether to delete new exchanges when their last binding is removed, and new queues when their
+                last consumer stops. Such exchanges and queues are not saved in the journal.
 
         Raises:
-            TopologyMismatch: something exists with another type, or a binding names something that does not exist.
+            TopologyMismatch: An exchange or queue exists with a different type, or a binding refers to one that does
+                not exist.
         """
 
         def save(part: Part) -> None:
@@ -228,7 +233,7 @@ class MemoryBroker:
         return {name: queue.depth() for name, queue in self._queues.items()}
 
     def head(self, name: str) -> Message | None:
-        """Return the message that a queue delivers next; `None` if there is none in memory."""
+        """Return the message that a queue will deliver next, or `None` if there is none in memory."""
         queue = self._queues.get(name)
         return queue.head if isinstance(queue, MemoryQueue) else None
 
@@ -239,11 +244,11 @@ class MemoryBroker:
                 yield from ((name, stored.key, stored.message) for stored in queue.in_memory())
 
     def consumers(self) -> list[tuple[str, str]]:
-        """Return the queue and the name of the connection of each subscription."""
+        """Return the queue name and connection name of each subscription."""
         return [(each.source.name, link.name) for link in self._connections for each in link.subscriptions]
 
     def kill_connection(self, name: str, reason: str = "connection killed") -> int:
-        """End a client's connections, as a crash of its process would. Return their number."""
+        """Close a client's connections as if its process had crashed, and return how many were closed."""
         return self._drop([each for each in self._connections if each.name == name], reason)
 
     def exchange(self, name: str) -> Router | None:
@@ -278,22 +283,22 @@ class MemoryBroker:
             self._log.deleted(part)
 
     def clock_moved(self) -> None:
-        """Handle everything that is due after a change of the clock."""
+        """Process the timers that became due because the clock was changed."""
         self._timers.wake()
 
     def next_change(self) -> anyio.Event:
         """Return an event that is set at the next publish, settle, expiry or new consumer.
 
-        To wait for a state of the broker, get the event, check the state, then wait for the event.
+        To wait for the broker to reach a state, get the event, check the state, and then wait for the event.
         """
         return self._pump.next_change()
 
     def read(self, stream: str) -> list[Message]:
-        """Return the messages of a stream, the oldest first.
+        """Return the messages of a stream, oldest first.
 
         Raises:
-            QueueMissing: it does not exist.
-            ValueError: it is a queue, which cannot be read without removing messages.
+            QueueMissing: The stream does not exist.
+            ValueError: The name refers to a queue, which cannot be read without removing messages.
         """
         found = self.queue(stream)
         if not isinstance(found, MemoryStream):
@@ -309,10 +314,10 @@ class MemoryBroker:
         queue.delete(f"queue {name!r} was deleted")
         self._pump.changed()
 
-    # -- for `MemoryBus`
+    # -- called by `MemoryBus`
 
     def publish_waits(self) -> AbstractContextManager[None]:
-        """Return a context to enter while a publish waits for its connection or its confirm."""
+        """Return a context manager that prevents clock skips while a publish waits for a connection or a confirm."""
         return self._idle
 
     def connect(self, name: str, stats: BusStats) -> MemoryConnection:
@@ -328,7 +333,7 @@ class MemoryBroker:
         return connection
 
     def disconnect(self, connection: MemoryConnection, reason: str, *, by_client: bool) -> None:
-        """End a connection. Idempotent."""
+        """Close a connection, unless it is already closed."""
         if connection not in self._connections:
             return
         del self._connections[connection]
@@ -340,8 +345,8 @@ class MemoryBroker:
         """Route a message to its queues.
 
         Raises:
-            Unroutable: there is no exchange, or no queue for a mandatory message.
-            QueueFull: one of the queues refuses it. The others have taken it.
+            Unroutable: The exchange does not exist, or the message is mandatory and matches no queue.
+            QueueFull: One of the queues rejected the message. The other queues have accepted it.
         """
         if self._log is not None and self._log.journal.last_error:
             raise QueueFull(self._log.journal.last_error, unsent=message)
@@ -349,9 +354,9 @@ class MemoryBroker:
         if names is None:
             raise Unroutable(f"there is no exchange {exchange!r}", unsent=message)
         if self.faults.take_rejection(exchange):
-            raise QueueFull(f"exchange {exchange!r} refuses, by a fault", unsent=message)
+            raise QueueFull(f"exchange {exchange!r} rejected the message due to an injected fault", unsent=message)
         if not names and mandatory:
-            raise Unroutable(f"no queue takes key {key!r} of exchange {exchange!r}", unsent=message)
+            raise Unroutable(f"no queue is bound to exchange {exchange!r} for routing key {key!r}", unsent=message)
         message_id = message.message_id or f"m-{next(self._ids)}"
         rejected: list[str] = []
         for name in names:
@@ -359,7 +364,7 @@ class MemoryBroker:
             if self.faults.take_rejection(name) or not self._queues[name].offer(stored):
                 rejected.append(name)
         if rejected:
-            raise QueueFull(f"refused by {', '.join(rejected)}", unsent=message)
+            raise QueueFull(f"the message was rejected by {', '.join(rejected)}", unsent=message)
 
     def subscribe(
         self,
@@ -376,7 +381,7 @@ class MemoryBroker:
         if prefetch < 1:
             raise ValueError(f"prefetch must be at least 1, not {prefetch}")
         if offset is not None and not queue.is_stream:
-            raise ValueError(f"an offset is for streams only, and {name!r} is a queue")
+            raise ValueError(f"only streams support an offset, but {name!r} is a queue")
         subscription = MemoryConsumer(
             connection, queue, on_delivery, prefetch=prefetch, priority=priority, on_lost=on_lost
         )
@@ -387,7 +392,7 @@ class MemoryBroker:
         return subscription
 
     def get(self, connection: MemoryConnection, name: str) -> MemoryDelivery | None:
-        """Take one message from a queue without a consumer. Its subscription ends when it is settled."""
+        """Fetch one message without a consumer (`basic.get`). A temporary subscription holds it until it is settled."""
         queue = self.queue(name, connection)
         if isinstance(queue, MemoryStream):
             raise BusError(f"{name!r} is a stream, which only a consumer can read")
@@ -419,7 +424,7 @@ class MemoryBroker:
             raise AccessRefused(f"queue {name!r} is exclusive to {queue.exclusive_to.name}")
         return queue
 
-    # -- inside
+    # -- internals
 
     def _has_target(self, binding: Binding) -> bool:
         return binding.queue in (self._exchanges if binding.to_exchange else self._queues)
@@ -458,8 +463,8 @@ class MemoryBroker:
         return max(fitting, key=lambda each: len(each.prefix)).policy if fitting else queue.policy
 
     def _route(self, exchange: str, key: str, message: Message) -> Sequence[str] | None:
-        """Return the queues for a message; `None` if there is no such exchange."""
-        if not exchange:  # the default exchange: the key is the name of the queue
+        """Return the queues that receive a message, or `None` if the exchange does not exist."""
+        if not exchange:  # The default exchange treats the routing key as a queue name.
             return (key,) if key in self._queues else ()
         routes = self._exchanges.get(exchange)
         if routes is None:
@@ -475,7 +480,7 @@ class MemoryBroker:
         return tuple(found)
 
     def _dead_letter(self, dead_letter: PendingDeadLetter) -> bool:
-        """Route a dead letter. Return whether every target has it; without a target, false, as in RabbitMQ."""
+        """Route a dead letter and return whether all targets accepted it. As in RabbitMQ, having no target fails."""
         old = dead_letter.stored
         names = self._route(dead_letter.exchange, dead_letter.key, old.message) or ()
         for name in names:

@@ -24,13 +24,13 @@ class Settlement(Enum):
 
 
 class WireMessage(Message, frozen=True):
-    """A message of another process. `header`: its content header in AMQP, with all properties as they came."""
+    """A message from an AMQP client. `header` is its raw content header, which preserves all of its properties."""
 
     header: bytes = b""
 
     @property
     def properties(self) -> dict[str, Any]:
-        # Imported here, because a program without other clients needs no AMQP.
+        # Import lazily, because programs without external clients do not need the AMQP code.
         from fogactors.bus.amqp.frames import read_properties
 
         return read_properties(self.header) if self.header else {}
@@ -39,8 +39,11 @@ class WireMessage(Message, frozen=True):
 class StoredMessage:
     """A message in a queue or stream.
 
-    `id` is its number in the journal, `seq` its number of arrival there (a stream's offset). `returns` counts how often
-    it came back unprocessed, and `deaths` is its dead-letter history, the latest first.
+    Attributes:
+        id: The message's ID in the journal.
+        seq: The message's sequence number in the queue. In a stream, this is its offset.
+        returns: The number of times the message was requeued.
+        deaths: The dead-letter history, most recent first.
     """
 
     def __init__(
@@ -58,7 +61,7 @@ class StoredMessage:
 
 
 class MemoryDelivery:
-    """Implements `fogactors.bus.base.Delivery`. Fields are copied, because a plain attribute is the fastest."""
+    """An implementation of `fogactors.bus.base.Delivery`. It copies fields because plain attributes are fastest."""
 
     def __init__(self, subscription: MemoryConsumer, tag: int, stored: StoredMessage) -> None:
         message, source = stored.message, subscription.source
@@ -83,7 +86,7 @@ class MemoryDelivery:
         self.offset: int | None = stored.seq if source.is_stream else None
 
     def __repr__(self) -> str:
-        # Without the body, because payloads are never logged.
+        # Omit the body, because payloads must never be logged.
         return f"<delivery {self.message_id} of {self.queue}, {len(self.body)} bytes>"
 
     def settle(self, outcome: Settlement) -> None:
@@ -100,10 +103,12 @@ class MemoryDelivery:
 
 
 class MemoryConsumer:
-    """A consumer with a channel of its own. Implements `fogactors.bus.base.Consumer`.
+    """A consumer on a dedicated channel. Implements `fogactors.bus.base.Consumer`.
 
-    `in_ring` is true while it waits in its queue's ring of consumers; `next_offset` is its position in a stream.
-    `is_consumer` is false for one that takes a single message (`basic.get`).
+    Attributes:
+        in_ring: Whether the consumer is waiting in its queue's `ConsumerRing`.
+        next_offset: The consumer's position in a stream.
+        is_consumer: False for a temporary subscription that fetches a single message (`basic.get`).
     """
 
     def __init__(
@@ -162,13 +167,13 @@ class MemoryConsumer:
         self.terminate()
 
     def terminate(self) -> None:
-        """Take no more deliveries, and return unsettled messages to the queue."""
+        """Stop receiving deliveries and requeue the unsettled messages."""
         self.stop()
         self.connection.subscriptions.pop(self, None)
         self.return_unsettled()
 
     def stop(self) -> bool:
-        """Take no more deliveries. Return false if it had stopped before."""
+        """Stop receiving deliveries. Return false if the consumer was already stopped."""
         was, self.active = self.active, False
         if was:
             self.source.detach(self)
@@ -185,7 +190,7 @@ class MemoryConsumer:
             self._on_lost(reason)
 
     def source_deleted(self, reason: str) -> None:
-        """End the consumer of a deleted queue. Its unsettled messages are lost."""
+        """Stop the consumer because its queue was deleted. Its unsettled messages are discarded."""
         was, self.active = self.active, False
         self._unsettled = {}
         self.connection.subscriptions.pop(self, None)
@@ -194,10 +199,12 @@ class MemoryConsumer:
 
 
 class MemoryConnection:
-    """The connection of one client. When it ends, its unsettled messages return to their queues.
+    """A client's connection. When it closes, its unsettled messages are requeued.
 
-    `reason` is why it ended, `None` while it is open; `lost` is true if the client did not close it. While it
-    `is_paused` none of its consumers gets a delivery.
+    Attributes:
+        reason: Why the connection closed, or `None` while it is open.
+        lost: Whether the connection was closed by something other than the client.
+        is_paused: Whether deliveries to the connection's consumers are suspended.
     """
 
     def __init__(self, name: str, stats: BusStats) -> None:
@@ -210,13 +217,13 @@ class MemoryConnection:
         self.terminated = anyio.Event()
 
     def resume(self) -> None:
-        """End a pause."""
+        """Resume deliveries after a pause."""
         self.is_paused = False
         for each in tuple(self.subscriptions):
             each.source.resumed(each)
 
     def terminate(self, reason: str, *, by_client: bool) -> None:
-        """End it. All its consumers stop before the first message returns, so that none of them gets it again."""
+        """Close the connection. Stop all its consumers before requeuing, so that none of them gets a redelivery."""
         self.reason = reason
         self.lost = not by_client
         subscriptions, self.subscriptions = list(self.subscriptions), {}

@@ -1,4 +1,4 @@
-"""The bus for the embedded broker: for tests, first steps, and programs that run in one process."""
+"""The `Bus` implementation for the embedded broker, used in tests, tutorials and single-process programs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.wire.topology import Binding, Policy, Topology
 
 _YIELD_EVERY: Final = 16
-"""Publishes after which other tasks get a turn. A turn after each would take longer than the publish itself."""
+"""The number of publishes between yields to the event loop. A yield takes longer than a publish."""
 
 _names = count(1)
 
@@ -38,9 +38,9 @@ class MemoryBus:
     `consume` returns.
 
     Args:
-        broker: may have several connections.
-        name: for `MemoryBroker.kill_connection`.
-        max_body: the largest message body in bytes.
+        broker: The broker to connect to. Several clients may share it.
+        name: The connection name, which `MemoryBroker.kill_connection` accepts.
+        max_body: The maximum size of a message body, in bytes.
     """
 
     # The embedded broker imitates RabbitMQ 4.3, without logins or alarms.
@@ -62,7 +62,7 @@ class MemoryBus:
         return self._connection is not None and self._connection.reason is None
 
     async def open(self, timeout: float = 10.0) -> None:
-        """Connect, or raise immediately: there is nothing to wait for."""
+        """Connect, or raise immediately if the broker is unavailable. `timeout` is ignored."""
         await anyio.lowlevel.checkpoint()
         if self.is_open:
             return
@@ -76,7 +76,7 @@ class MemoryBus:
             await self._opened.wait()
 
     async def wait_lost(self) -> str:
-        """Wait until the connection ends. Return immediately if it was never open."""
+        """Wait until the connection closes, and return the reason. Return immediately if it was never open."""
         connection = self._connection
         if connection is None:
             return "never connected"
@@ -101,7 +101,7 @@ class MemoryBus:
             raise BusUnavailable(f"{error}; the message may have arrived", unsent=message, sent=True)
         faults = self._broker.faults
         if faults.take_lost_confirm():
-            text = "the confirm was lost, by a fault; the message may have arrived"
+            text = "an injected fault dropped the confirm; the message may have arrived"
             raise BusUnavailable(text, unsent=message, sent=True)
         if faults.confirm_delay_s > 0:
             await self._await_confirm(connection, message, faults.confirm_delay_s, rest)
@@ -140,7 +140,7 @@ class MemoryBus:
         return self._broker.queue(queue, self._require()).info()
 
     async def purge(self, queue: str) -> int:
-        """Remove all waiting messages. Also raises `BusError` for a stream."""
+        """Delete a queue's ready messages and return their number. Raises `BusError` for a stream."""
         return self._broker.queue(queue, self._require()).purge()
 
     async def delete(self, queue: str) -> None:
@@ -165,8 +165,8 @@ class MemoryBus:
         """Create a queue for this connection only.
 
         Raises:
-            AccessRefused: the name is taken.
-            TopologyMismatch: an exchange does not exist.
+            AccessRefused: A queue with this name exists and does not belong to this connection.
+            TopologyMismatch: One of the exchanges does not exist.
         """
         name = self._broker.declare_exclusive(self._require(), name, Policy(max_length=max_length))
         self._broker.declare(Topology(bindings=tuple(Binding(exchange, key, name) for exchange, key in bindings)))
@@ -181,7 +181,7 @@ class MemoryBus:
         return connection
 
     async def _wait_connection(self, message: Message, timeout: float) -> tuple[MemoryConnection, float]:
-        """Wait for a connection. Return it with the remaining seconds."""
+        """Wait for a connection, and return it with the number of seconds left of `timeout`."""
         with self._broker.publish_waits(), anyio.move_on_after(timeout) as scope:
             await self.wait_open()
         try:
@@ -197,4 +197,4 @@ class MemoryBus:
                 f"{connection.reason} before the confirm; the message may have arrived", unsent=message, sent=True
             )
         if delay_s > rest:
-            raise BusUnavailable("no confirm in time; the message may have arrived", unsent=message, sent=True)
+            raise BusUnavailable("the confirm timed out; the message may have arrived", unsent=message, sent=True)

@@ -1,18 +1,18 @@
-"""Failures that tests can cause in the embedded broker.
+"""Fault injection for the embedded broker, for use in tests.
 
-```python
-async with MemoryBroker().running() as broker:
-    broker.declare(fog_topology())
-    broker.faults.reject("tasks.normal")  # the next publish to this queue or exchange raises QueueFull
-    broker.faults.lose_confirms()  # the next message arrives, but its publisher gets BusUnavailable
-    broker.faults.confirm_delay_s = 0.2  # from now on every confirm is late
-    broker.faults.redeliver("tasks.normal")  # the next message that is acked there is delivered again
-    broker.faults.drop_connections()  # all consumers end, and their messages are delivered again
-    broker.faults.down()  # nobody can connect ...
-    broker.faults.up()  # ... until now; the queues kept their messages
-```
+For example::
 
-`broker.kill_connection(bus.name)` ends the connection of one client.
+    async with MemoryBroker().running() as broker:
+        broker.declare(fog_topology())
+        broker.faults.reject("tasks.normal")  # The next publish to this queue or exchange raises QueueFull.
+        broker.faults.lose_confirms()  # The next message arrives, but its publisher gets BusUnavailable.
+        broker.faults.confirm_delay_s = 0.2  # Every confirm is delayed from now on.
+        broker.faults.redeliver("tasks.normal")  # The next message acknowledged on this queue is redelivered.
+        broker.faults.drop_connections()  # All consumers stop, and their unsettled messages are requeued.
+        broker.faults.down()  # Clients cannot connect.
+        broker.faults.up()  # Clients can connect again, and the queues still hold their messages.
+
+To close the connection of a single client, call `broker.kill_connection(bus.name)`.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from collections.abc import Callable
 
 
 class Faults:
-    """Failures of publishes, confirms, acks and connections.
+    """Controls that make publishes, confirms, acks and connections fail in the embedded broker.
 
-    Those with a number of times end by themselves; the others last until they are reset.
+    Faults with a `times` argument stop after that many occurrences. The others last until you reset them.
 
     Attributes:
-        confirm_delay_s: seconds between the arrival of a message and its confirm. If that is longer than the
-            publisher's timeout, the publish raises although the message has arrived.
-        down_reason: why the broker is down; `None` while it is up.
-        login_rejected: why logins are refused; `None` while they are accepted. Open connections stay open.
+        confirm_delay_s: The delay between the arrival of a message and its confirm, in seconds. Defaults to 0. If it
+            exceeds the publisher's timeout, the publish raises `BusUnavailable` even though the message has arrived.
+        down_reason: The reason given to `down`, or `None` while the broker is up.
+        login_rejected: Set this to an error message to reject new logins with `AccessRefused`, or to `None` to accept
+            them. Open connections are not affected.
     """
 
     def __init__(self, drop: Callable[[str], int]) -> None:
@@ -43,31 +44,56 @@ class Faults:
         self.login_rejected: str | None = None
 
     def reject(self, name: str, times: int = 1) -> None:
-        """Refuse the next publishes to an exchange or queue with `QueueFull`."""
+        """Make the next publishes to an exchange or queue raise `QueueFull`.
+
+        Args:
+            name: The name of the exchange or queue.
+            times: The number of publishes to reject. Defaults to 1.
+        """
         self._rejections[name] += times
 
     def lose_confirms(self, times: int = 1) -> None:
-        """Take the next messages without a confirm: their publishers get `BusUnavailable`."""
+        """Drop the next confirms, so that publishers get `BusUnavailable` even though their messages arrive.
+
+        Args:
+            times: The number of confirms to drop. Defaults to 1.
+        """
         self._lost_confirms += times
 
     def redeliver(self, queue: str, times: int = 1) -> None:
-        """Lose the next acks on a queue, so that their messages are delivered a second time."""
+        """Drop the next acks on a queue, so that the broker redelivers the messages.
+
+        Args:
+            queue: The name of the queue.
+            times: The number of acks to drop. Defaults to 1.
+        """
         self._redeliver[queue] += times
 
-    def drop_connections(self, reason: str = "connection dropped by a fault") -> int:
-        """Close every connection. Unsettled messages return to their queues. Return the number of connections."""
+    def drop_connections(self, reason: str = "connection dropped by an injected fault") -> int:
+        """Close every connection and requeue the unsettled messages.
+
+        Args:
+            reason: The reason reported to the clients.
+
+        Returns:
+            The number of connections that were closed.
+        """
         return self._drop(reason)
 
-    def down(self, reason: str = "broker down by a fault") -> None:
-        """Close every connection and refuse new ones until `up`."""
+    def down(self, reason: str = "broker down due to an injected fault") -> None:
+        """Close every connection and reject new ones until `up` is called.
+
+        Args:
+            reason: The reason reported to the clients.
+        """
         self.down_reason = reason
         self._drop(reason)
 
     def up(self) -> None:
-        """Accept connections again. The queues have kept their messages."""
+        """Accept connections again after `down`. The queues keep their messages during the outage."""
         self.down_reason = None
 
-    # -- for the broker
+    # -- called by the broker
 
     def take_rejection(self, name: str) -> bool:
         return bool(self._rejections) and _take(self._rejections, name)

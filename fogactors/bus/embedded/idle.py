@@ -1,8 +1,8 @@
-"""Detect that nothing will happen before a delay is over, so that a test's clock may skip it.
+"""Detect when the broker is only waiting for a delay, so that a test clock can skip ahead.
 
-This is the idea of trio's `MockClock(autojump_threshold)`. trio asks its scheduler whether all tasks are waiting. An
-event loop of asyncio cannot be asked, so we ask the broker, which sees all work: unsettled deliveries, and messages for
-which there is a consumer.
+The idea comes from trio's `MockClock(autojump_threshold)`, which asks the scheduler whether all tasks are waiting. An
+asyncio event loop does not expose that information, so this module checks the broker instead. The broker sees all
+pending work: unsettled deliveries, and queued messages that have a consumer.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from fogactors.bus.embedded.queue import MemoryQueue, MessageSource, Pump
 from fogactors.core.timers import Timers
 
 IDLE_S: Final = 0.001
-"""Real seconds without a change. The time between an ack and the program's next publish is shorter."""
+"""How long the broker must be unchanged, in real seconds. This exceeds the gap between an ack and the next publish."""
 
 IDLE_TURNS: Final = 5
-"""Turns of the event loop without a change after `IDLE_S`, because on a busy machine a millisecond may be no turn."""
+"""Event loop iterations that must also pass without a change. On a busy machine, none may run during `IDLE_S`."""
 
 
 class IdleSkipper:
-    """A task that calls `skip(seconds)` when the broker is idle and the next message leaves its delay after `seconds`.
+    """A task that calls `skip(seconds)` when the broker is idle, with the time until the next delayed message is due.
 
-    The broker is idle if for a moment no delivery was unsettled, no message had a consumer (or one that lost its
-    connection and will return), and no publish waited for its connection or its confirm.
+    The broker is idle when, for a short period, no delivery is unsettled, no queued message has a consumer (including
+    one that is expected to reconnect), and no publish is waiting for a connection or a confirm.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class IdleSkipper:
         self._pump.changed()
 
     async def run(self) -> None:
-        """Skip delays until this is cancelled."""
+        """Skip delays until cancelled."""
         if self._skip is None:
             return
         while True:
@@ -56,12 +56,12 @@ class IdleSkipper:
             if self._delay_s() > 0 and await _stays_idle(change) and (delay_s := self._delay_s()) > 0:
                 self._skip(delay_s)
                 self._timers.wake()
-            await change.wait()  # also after a skip, because the message that leaves its delay is a change
+            await change.wait()  # This is safe after a skip, because releasing the delayed message counts as a change.
 
     def _delay_s(self) -> float:
-        """Return the seconds to skip; 0 if the broker is not idle, or nothing is delayed."""
+        """Return the number of seconds to skip, or 0 if the broker is busy or no message is delayed."""
         queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
-        # Check the delays first, because there are few and most are empty.
+        # Check the delay queues first, because there are few of them and most are empty.
         due = [expires for each in queues if (expires := each.next_expiry) is not None]
         if not due or self._publishing or any(each.has_work for each in queues):
             return 0.0

@@ -1,4 +1,4 @@
-"""What the embedded broker writes to its journal, and reads from it at the next start."""
+"""Save the embedded broker's messages and topology to the journal, and restore them at startup."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _KINDS: Final[dict[type, str]] = {Exchange: "exchange", Queue: "queue", Binding:
 
 
 class _Record(Struct, frozen=True, array_like=True):
-    """What is saved of a message beside its position."""
+    """The saved form of a message, excluding its position in the queue."""
 
     exchange: str
     key: str
@@ -37,11 +37,11 @@ _decoder = msgspec.msgpack.Decoder(_Record)
 
 
 class QueueLog:
-    """Follows the messages of all durable queues.
+    """An adapter that records changes to durable queues in the journal.
 
     Args:
-        journal: the journal.
-        clock: the broker's clock. Expiry times are saved as Unix times.
+        journal: The journal to write to.
+        clock: The broker's clock. Expiry times are converted to Unix time when they are saved.
     """
 
     def __init__(self, journal: Journal, clock: Callable[[], float]) -> None:
@@ -51,7 +51,7 @@ class QueueLog:
         self._last = journal.last_id
         self._ids = count(self._last + 1)
 
-    # -- for the queues
+    # -- called by the queues
 
     def added(self, queue: str, stored: StoredMessage, priority: int = DEFAULT_PRIORITY) -> None:
         stored.id = self._last = next(self._ids)
@@ -63,18 +63,18 @@ class QueueLog:
         self.journal.mark_delivered(stored.id, stored.returns)
 
     def gone(self, id: int) -> None:  # noqa: A002
-        """Forget a message that has left its queue."""
+        """Remove a message from the journal after it has left its queue."""
         self.journal.remove(id)
 
     def emptied(self, queue: str) -> None:
-        """Forget all messages of a queue."""
+        """Remove all of a queue's messages from the journal."""
         self.journal.remove_queue(queue, self._last)
 
     def read(self, ids: Sequence[int], found: Callable[[int, dict[int, StoredMessage]], None]) -> None:
-        """Read messages, and call a function with the last id that was looked for, and the messages by their ids."""
+        """Read messages from the journal, then call `found` with the last ID checked and the messages by ID."""
         self.journal.read(ids, lambda last, saved: found(last, {each.id: self.decode(each) for each in saved}))
 
-    # -- for the broker
+    # -- called by the broker
 
     def declared(self, part: Part) -> None:
         self.journal.put(_KINDS[type(part)], _key(part), msgspec.json.encode(part))
@@ -83,7 +83,7 @@ class QueueLog:
         self.journal.drop(_KINDS[type(part)], _key(part))
 
     def topology(self) -> Topology:
-        """Return what clients had declared."""
+        """Return the topology that clients declared before the restart."""
         saved = self.journal.entries
 
         def read(kind: type[T]) -> tuple[T, ...]:

@@ -1,4 +1,4 @@
-"""A queue of the embedded broker, with the behaviour of a RabbitMQ quorum queue."""
+"""A queue of the embedded broker, which behaves like a RabbitMQ quorum queue."""
 
 from __future__ import annotations
 
@@ -26,20 +26,27 @@ PRIORITIES = 32
 """Quorum queues of RabbitMQ 4.3 have message priorities 0 to 31."""
 IN_MEMORY = 2_000
 IN_MEMORY_BYTES = 8 * 1024 * 1024
-"""Messages of one priority, and bytes of one queue, that a journaled queue holds in memory. The others are on disk."""
+"""How much a journaled queue keeps in memory: messages per priority, and total bytes. The rest is only on disk."""
 _LOW_WATER = 0.8
-"""A full queue accepts publishes again at this share of its length (LOW_LIMIT of rabbit_fifo)."""
+"""A full queue accepts publishes again when it shrinks to this fraction of its limit (`LOW_LIMIT` in rabbit_fifo)."""
 _IN_FLIGHT = 1_000
-"""Dead letters of one queue that may wait for their targets; the others wait behind them. We configure the same with
-`dead_letter_worker_consumer_prefetch` (RabbitMQ's default is 32)."""
+"""The maximum number of dead letters in flight per queue; any others wait their turn. We configure the same limit in
+RabbitMQ with `dead_letter_worker_consumer_prefetch`, whose default is 32."""
 
 Reason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
 
 
 @dataclass(slots=True, frozen=True)
 class QueueDepth(QueueInfo):
-    """The content of a queue. `unsettled` counts its messages at consumers, `stalled` its refused dead letters, and
-    `taken` all that ever came."""
+    """The message counts of a queue.
+
+    Attributes:
+        unsettled: The number of messages that are delivered but not yet settled.
+        stalled: The number of dead letters that their target has not accepted yet.
+        taken: The total number of messages that the queue has received.
+        max_length: The queue's length limit, or `None` if it has no limit.
+        drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting new ones.
+    """
 
     unsettled: int
     stalled: int
@@ -49,10 +56,10 @@ class QueueDepth(QueueInfo):
 
 
 class Pump:
-    """A loop that lets one queue after the other deliver its messages.
+    """A loop that lets each queue deliver its messages in turn.
 
-    A handler that publishes, or a dead letter, only adds its queue to the loop. So there is no recursion, and the depth
-    of the stack does not depend on the topology.
+    When a handler publishes or a message is dead-lettered, the target queue is only added to the loop. This avoids
+    recursion, so the stack depth does not depend on the topology.
     """
 
     def __init__(self) -> None:
@@ -61,7 +68,7 @@ class Pump:
         self._change: anyio.Event | None = None
 
     def wake(self, queue: MessageSource) -> None:
-        """Let a queue deliver, now or after those that are waiting."""
+        """Let a queue deliver its messages, either now or after the queues that are already waiting."""
         if not queue.in_pump:
             queue.in_pump = True
             self._waiting.append(queue)
@@ -90,22 +97,22 @@ class Pump:
 
 
 class ReadyList:
-    """The messages that wait for a consumer: returned ones first, then by priority, then by age.
+    """The messages that are ready for delivery. Requeued messages come first; the rest are ordered by priority and age.
 
-    One deque per priority, and a bit mask of those that are not empty, so that no step searches. Of a long queue only
-    the first messages are in memory; of the others the list has the ids in the journal.
+    Each priority has a deque, and a bit mask tracks the non-empty ones, so no operation has to search. A long queue
+    keeps only its first messages in memory, and holds the journal IDs of the rest.
     """
 
     def __init__(self) -> None:
         self._priorities: list[deque[StoredMessage]] = [deque() for _ in range(PRIORITIES)]
         self._on_disk: dict[int, deque[int]] = {}
-        """By priority: the ids of the messages behind those in memory."""
+        """For each priority, the IDs of the messages that follow those in memory."""
         self._reading: set[int] = set()
         self._filled = 0
         self._returned: deque[StoredMessage] = deque()
         self._length = 0
         self._bytes = 0
-        """Of the messages in memory that were not returned."""
+        """The total body size of the messages in memory, excluding requeued messages."""
 
     def __len__(self) -> int:
         return self._length
@@ -117,7 +124,7 @@ class ReadyList:
         self._bytes += len(stored.message.body)
 
     def push_returned(self, stored: StoredMessage, *, in_order: bool = False) -> None:
-        """Put a message back, behind other returned ones. `in_order`: to its old place."""
+        """Requeue a message after the other requeued messages, or at its original position if `in_order` is true."""
         if in_order and self._returned and stored.seq < self._returned[-1].seq:
             insort(self._returned, stored, key=lambda each: each.seq)
         else:
@@ -139,8 +146,7 @@ class ReadyList:
         return self._pop(self._filled.bit_length() - 1)
 
     def pop_oldest(self) -> StoredMessage:
-        """Remove the message that arrived first, whatever its priority. All must be in memory, and there must be
-        one."""
+        """Remove the oldest message, regardless of priority. The list must be non-empty and entirely in memory."""
         heads = [(each[0].seq, priority) for priority, each in enumerate(self._priorities) if each]
         if self._returned and (not heads or self._returned[0].seq < min(heads)[0]):
             return self.pop()
@@ -174,7 +180,7 @@ class ReadyList:
         self._length += len(on_disk) - before
 
     def to_read(self) -> Iterator[tuple[int, list[int]]]:
-        """Yield a priority and its next ids wherever few messages are left in memory. `push_read` must follow."""
+        """Yield each priority that is running low in memory, with the IDs to read. The caller must call `push_read`."""
         for priority, ids in self._on_disk.items():
             left = len(self._priorities[priority])
             is_short = not left or (left < IN_MEMORY // 2 and self._bytes < IN_MEMORY_BYTES // 2)
@@ -183,7 +189,7 @@ class ReadyList:
                 yield priority, list(islice(ids, IN_MEMORY // 2))
 
     def push_read(self, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
-        """Take the messages that were read. `last`: the last id that was looked for."""
+        """Append messages that were read from disk. `last` is the last ID that the read covered."""
         self._reading.discard(priority)
         ids = self._on_disk[priority]
         while ids and ids[0] <= last:
@@ -200,21 +206,21 @@ class ReadyList:
             yield from messages
 
     def ids(self) -> Iterator[int]:
-        """Yield the id of each message."""
+        """Yield the ID of each message."""
         yield from (each.id for each in self.in_memory())
         for ids in self._on_disk.values():
             yield from ids
 
 
 class ConsumerRing:
-    """The consumers that can take a delivery: by priority, and in turns among equals."""
+    """The consumers that can accept a delivery, served by priority and round-robin within each priority."""
 
     def __init__(self) -> None:
         self._priorities: dict[int, deque[MemoryConsumer]] = {}
         self._descending: list[int] = []
 
     def add(self, subscription: MemoryConsumer) -> None:
-        """Add a consumer behind its equals, unless it is in the ring already."""
+        """Add a consumer after the others of the same priority, unless it is already in the ring."""
         if subscription.in_ring:
             return
         equals = self._priorities.get(subscription.priority)
@@ -242,10 +248,12 @@ class ConsumerRing:
 
 @dataclass(slots=True)
 class PendingDeadLetter:
-    """A message on its way out of a queue.
+    """A message that is being dead-lettered.
 
-    `forced` (at-most-once): a full target takes it, too; without a target it is lost. `taken`: the targets that have it
-    already, so that a retry gives none a second copy.
+    Attributes:
+        forced: Whether the at-most-once strategy applies. If so, even a full target accepts the message, and the
+            message is dropped if there is no target.
+        taken: The targets that have already accepted the message, so that a retry does not send them a duplicate.
     """
 
     stored: StoredMessage
@@ -256,7 +264,7 @@ class PendingDeadLetter:
 
 
 def with_death(stored: StoredMessage, queue: str, reason: Reason) -> tuple[Death, ...]:
-    """Return the history with another death at its front. An earlier one of the same queue and reason is counted."""
+    """Return the dead-letter history with a new first entry, merging any earlier one for the same queue and reason."""
     deaths = stored.deaths
     count = sum(each.count for each in deaths if (each.queue, each.reason) == (queue, reason))
     rest = tuple(each for each in deaths if (each.queue, each.reason) != (queue, reason))
@@ -264,7 +272,7 @@ def with_death(stored: StoredMessage, queue: str, reason: Reason) -> tuple[Death
 
 
 def is_cycle(deaths: tuple[Death, ...], target: str) -> bool:
-    """Return whether the message was dead-lettered by `target` before, without a rejection by a consumer since.
+    """Return whether `target` has already dead-lettered the message and no consumer has rejected it since.
 
     RabbitMQ silently drops such a message.
     """
@@ -280,9 +288,9 @@ class MessageSource:
     """The common base of queues and streams.
 
     Attributes:
-        taken: The number of messages that ever arrived. In a stream, it is the next offset.
+        taken: The total number of messages received. In a stream, this is the next offset.
         unsettled: The number of messages that consumers hold.
-        log: Saves the messages, unless they are only in memory.
+        log: The log that saves the messages, or `None` if they are kept only in memory.
     """
 
     type: QueueType
@@ -334,15 +342,17 @@ class MessageSource:
 class MemoryQueue(MessageSource):
     """A queue with its messages, consumers and dead letters.
 
-    With at-least-once, dead letters that their target refuses stay here, count against the length, and are retried
-    every `dead_letter_retry_s`.
+    With the at-least-once strategy, dead letters that their target rejects stay in this queue, count toward its length,
+    and are retried every `dead_letter_retry_s` seconds.
 
-    `dead_letter` routes a dead letter and returns whether every target took it; `unused` is called when the queue
-    expires without consumers. `exclusive_consumer` allows no other beside it.
+    The `dead_letter` callback routes a dead letter and returns whether every target accepted it. The `unused` callback
+    is called when the queue expires without consumers. While `exclusive_consumer` is active, no other consumer may
+    subscribe.
 
-    `exclusive_to` is the only connection that may use the queue. With `auto_delete` it is deleted with its last
-    consumer. Both make it transient: it is not saved. In RabbitMQ such a queue is a classic one, which has no
-    priorities, does not count returns, and takes them to their old place.
+    If `exclusive_to` is set, only that connection may use the queue. With `auto_delete`, the queue is deleted when its
+    last consumer stops. Either option makes the queue transient, which means that it is not saved. A transient queue
+    behaves like a RabbitMQ classic queue: it has no priorities, does not count redeliveries, and requeues messages at
+    their original position.
     """
 
     type = "quorum"
@@ -384,13 +394,13 @@ class MemoryQueue(MessageSource):
     # -- publishers
 
     def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
-        """Take a message. Return false if the queue is full, unless the message is `forced`."""
+        """Enqueue a message. Return false if the queue is full and `forced` is false."""
         if self._full and not forced:
             return False
         message = stored.message
         stored.seq = self.taken
         self.taken += 1
-        # A dead letter loses its own expiration, or it would expire again in the next queue.
+        # Ignore a dead letter's per-message expiration. Otherwise it would expire again in the next queue.
         lifetime_s = None if stored.deaths else message.expiration
         ttl = self._policy.message_ttl_ms
         if ttl is not None and (lifetime_s is None or ttl < lifetime_s * 1000):
@@ -415,21 +425,21 @@ class MemoryQueue(MessageSource):
 
     @property
     def is_reading(self) -> bool:
-        """Return whether its next message is still to be read from disk."""
+        """Whether the next message still has to be read from disk."""
         return len(self._ready) > 0 and self._ready.peek() is None
 
     @property
     def is_on_disk(self) -> bool:
-        """Return whether messages that wait long are only on disk. A queue that drops its oldest ones is short."""
+        """Whether a long backlog is kept only on disk. Queues that drop their oldest messages stay short instead."""
         drops = self._policy.max_length is not None and self._policy.overflow != "reject-publish"
         return self.log is not None and not drops
 
     def restore_ids(self, priority: int, ids: Iterable[int]) -> None:
-        """Take messages back that were here when the broker ended, without reading them."""
+        """Restore messages by ID after a restart, without reading them from the journal."""
         self._ready.push_ids(ids, priority)
 
     def restore(self, stored: StoredMessage) -> None:
-        """Take a message back that was here when the broker ended."""
+        """Restore a message from the journal after a restart."""
         stored.seq = self.taken
         self.taken += 1
         self._expiring |= stored.expires != float("inf")
@@ -462,7 +472,7 @@ class MemoryQueue(MessageSource):
                 self._unused(self)
 
     def used(self) -> None:
-        """Restart the time after which the queue expires without consumers."""
+        """Restart the timer that deletes the queue if it has no consumers."""
         if self._policy.expires_ms is not None:
             self._unused_at = self._timers.clock() + self._policy.expires_ms / 1000
             self._timers.call_at(self._unused_at, self._check_unused)
@@ -484,7 +494,7 @@ class MemoryQueue(MessageSource):
         self._pump.wake(self)
 
     def returned(self, stored: list[StoredMessage]) -> None:
-        """Take the unsettled messages of a closed channel or connection back."""
+        """Requeue the unsettled messages of a closed channel or connection."""
         self.unsettled -= len(stored)
         for each in stored:
             self._requeue(each)
@@ -502,21 +512,21 @@ class MemoryQueue(MessageSource):
     def serve(self) -> None:
         """Remove expired messages, deliver to consumers, then check the length.
 
-        In this order, a message that a consumer takes at once never counts against the length.
+        This order ensures that a message that is delivered immediately never counts toward the length limit.
         """
         ready, ring = self._ready, self._ring
         now = self._timers.clock() if self._expiring else 0.0
         while (stored := ready.peek()) is not None:
             if stored.expires <= now:
                 if len(self._waiting) >= IN_MEMORY:
-                    break  # the target of its dead letters is full, and the others can wait on disk
+                    break  # The dead-letter target is full, so leave the remaining messages on disk.
                 ready.pop()
                 self._discard(stored, "expired")
                 continue
             subscription = ring.take()
             if subscription is None:
                 break
-            if not subscription.has_capacity:  # its connection is paused, and `resumed` brings it back
+            if not subscription.has_capacity:  # Its connection is paused. `resumed` will add it to the ring again.
                 continue
             ready.pop()
             self.unsettled += 1
@@ -528,7 +538,7 @@ class MemoryQueue(MessageSource):
             subscription.deliver(delivery)
         self._read_next()
         self._check_length()
-        if self._expiring and len(self._waiting) < IN_MEMORY:  # otherwise `_retry` wakes the queue
+        if self._expiring and len(self._waiting) < IN_MEMORY:  # Otherwise `_retry` wakes the queue.
             self._set_expiry_timer()
 
     def _read_next(self) -> None:
@@ -549,8 +559,8 @@ class MemoryQueue(MessageSource):
             return
         length = len(self._ready) + self.stalled
         if self._policy.overflow == "reject-publish":
-            # Like RabbitMQ, take 11 messages where the limit is 10, and then refuse until the queue is well below.
-            # Only its classic queues are exact.
+            # Like a RabbitMQ quorum queue, accept one message over the limit, then reject publishes until the length
+            # falls to the low-water mark. Only classic queues enforce the limit exactly.
             self._full = length + self.is_transient > limit or (
                 self._full and not self.is_transient and length > int(limit * _LOW_WATER)
             )
@@ -559,7 +569,7 @@ class MemoryQueue(MessageSource):
             self._discard(self._ready.pop_oldest(), "maxlen")
 
     def _set_expiry_timer(self) -> None:
-        # Only the first message expires. One behind it waits, even if its own time is over, as in RabbitMQ.
+        # As in RabbitMQ, messages expire only at the head of the queue. Later ones wait even if their TTL has passed.
         head = self._ready.peek()
         if head is None or head.expires == float("inf"):
             return
@@ -578,7 +588,7 @@ class MemoryQueue(MessageSource):
         policy = self._policy
         if policy.dead_letter_exchange is None:
             return self._log_removal(stored)
-        # RabbitMQ uses at-most-once unless the queue refuses publishes when it is full.
+        # RabbitMQ falls back to at-most-once unless the queue rejects publishes when it is full.
         reliable = policy.dead_letter_strategy == "at-least-once" and policy.overflow == "reject-publish"
         stored.deaths = with_death(stored, self.name, reason)
         key = stored.key if policy.dead_letter_routing_key is None else policy.dead_letter_routing_key
@@ -608,23 +618,24 @@ class MemoryQueue(MessageSource):
             self._send(self._waiting.popleft())
         self._pump.wake(self)
 
-    # -- state and end
+    # -- inspection and deletion
 
     @property
     def stalled(self) -> int:
-        """The number of dead letters that a target still has to take."""
+        """The number of dead letters that their target has not accepted yet."""
         return len(self._rejected) + len(self._waiting)
 
     @property
     def has_work(self) -> bool:
-        """Return whether a consumer holds a message, or will get one: when it has capacity, or has reconnected."""
+        """Whether a consumer holds a message, or will receive one as soon as it has capacity or reconnects."""
         return self.unsettled > 0 or (len(self._ready) > 0 and (self._orphaned or bool(self._consumers)))
 
     @property
     def next_expiry(self) -> float | None:
-        """The time at which the first message leaves a delay queue; `None` for other queues.
+        """The time at which the first message leaves a delay queue, or `None` for other queues.
 
-        A message's own expiration makes no delay: it limits the wait for a consumer, which may still come.
+        A per-message expiration does not count as a delay. It only limits the wait for a consumer, which may still
+        subscribe.
         """
         head = None if self._policy.message_ttl_ms is None else self._ready.peek()
         return None if head is None else head.expires

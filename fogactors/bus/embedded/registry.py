@@ -1,7 +1,7 @@
-"""The brokers behind `memory://`: one for each URL in an event loop.
+"""The registry of embedded brokers, which holds one broker per `memory://` URL and event loop.
 
-A broker runs while it has connections, and lives as long as its loop: messages in durable queues are kept between two
-connections. `memory://` and `memory://shop` are two brokers.
+A broker runs while it has connections, but its state lasts as long as the event loop, so durable queues keep their
+messages between connections. `memory://` and `memory://shop` are separate brokers.
 """
 
 from __future__ import annotations
@@ -20,11 +20,16 @@ _brokers: RunVar[dict[str, MemoryBroker]] = RunVar("fogactors embedded brokers")
 
 
 def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> MemoryBroker:
-    """Return the broker of a URL in the running event loop. Tests use its `faults`, `depths()` and `kill_connection`.
+    """Return the embedded broker for a URL in the running event loop, creating it if necessary.
+
+    Tests can use the broker's `faults`, `depths()` and `kill_connection()` to inject failures and inspect queues.
 
     Args:
-        url: `memory://<name>`.
-        topology: the topology of a new broker; by default the system's.
+        url: A URL of the form `memory://<name>`. Defaults to `memory://`.
+        topology: The topology to declare if the broker is created. Defaults to the standard fogactors topology.
+
+    Returns:
+        The `MemoryBroker` that clients of this URL connect to.
     """
     brokers = per_loop(_brokers)
     if url not in brokers:

@@ -1,4 +1,4 @@
-"""Find the queues for a message: the matching of AMQP 0-9-1's exchanges, without a broker."""
+"""The routing rules of AMQP 0-9-1 exchanges, which select the queues that receive a message."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _CACHED_KEYS = 4096
 
 
 def topic_matches(pattern: str, key: str) -> bool:
-    """Return whether a topic binding fits a routing key: words between dots, `*` for one word, `#` for any number of
-    them.
+    """Return whether a topic pattern matches a routing key.
 
-    The empty key is no word at all, so `#` fits it and `*` does not.
+    Both consist of dot-separated words. In a pattern, `*` matches one word and `#` matches any number of words. An
+    empty key has no words, so `#` matches it and `*` does not.
     """
     return _fits(_words(pattern), _words(key))
 
@@ -30,8 +30,8 @@ def _words(text: str) -> tuple[str, ...]:
 
 
 def _fits(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
-    # Glob matching with one backtrack point (the last `#`): linear in practice, and never exponential, as
-    # recursion over several `#` would be on a key that a peer chooses.
+    # This is glob matching with one backtrack point (the last `#`), which takes linear time in practice. Recursing over
+    # several `#` could take exponential time on a key crafted by a peer.
     at = word = 0
     hash_at, hash_word = -1, 0
     while word < len(words):
@@ -50,19 +50,19 @@ def _fits(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
 
 
 def headers_key(arguments: dict[str, Any]) -> str:
-    """Return the key under which a binding to a headers exchange is kept: its arguments, as JSON."""
+    """Return the key that stores a binding to a headers exchange, which is its arguments encoded as JSON."""
     return msgspec.json.encode(arguments, order="deterministic").decode()
 
 
 def headers_match(key: str, headers: dict[str, Any]) -> bool:
-    """Return whether the arguments of a binding fit a message: all of them, or any one with `x-match: any`.
+    """Return whether a message's headers match all of a binding's arguments, or any of them with `x-match: any`.
 
-    An argument without a value fits every value. Names that begin with `x-` count only with `all-with-x` or
-    `any-with-x`.
+    An argument without a value matches any value. Names that start with `x-` are ignored unless `x-match` is
+    `all-with-x` or `any-with-x`.
     """
     wanted = msgspec.json.decode(key, type=dict[str, Any])
     mode = str(wanted.pop("x-match", "all"))
-    encode = msgspec.json.encode  # also compares times and bytes, which the key has as text
+    encode = msgspec.json.encode  # The key stores times and bytes as text, so values are compared in encoded form.
     fits = (
         name in headers and (value is None or encode(headers[name]) == encode(value))
         for name, value in wanted.items()
@@ -76,13 +76,13 @@ Targets = tuple[list[str], list[str]]
 
 
 class Router:
-    """An exchange and its bindings. With `auto_delete`, it is deleted with its last binding."""
+    """An exchange and its bindings. With `auto_delete`, the exchange is deleted when its last binding is removed."""
 
     def __init__(self, exchange: Exchange, *, auto_delete: bool = False) -> None:
         self.type: Final = exchange.type
         self.auto_delete = auto_delete
         self.is_internal = False
-        """Whether only other exchanges may send to it."""
+        """Whether the exchange accepts messages only from other exchanges."""
         self.bindings: dict[Binding, None] = {}
         self._cache: dict[str, Targets] = {}
 
@@ -102,7 +102,7 @@ class Router:
         if self.type == "headers":
             headers: dict[str, Any] = message.properties.get("headers", {}) if isinstance(message, WireMessage) else {}
             return _targets(each for each in self.bindings if headers_match(each.key, headers))
-        if len(self._cache) >= _CACHED_KEYS:  # keys such as `reply.<id>` never come back
+        if len(self._cache) >= _CACHED_KEYS:  # Single-use keys such as `reply.<id>` would grow the cache forever.
             self._cache.clear()
         targets = self._cache[key] = _targets(each for each in self.bindings if self._matches(each.key, key))
         return targets

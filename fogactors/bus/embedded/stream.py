@@ -13,10 +13,10 @@ from fogactors.wire.topology import Policy
 
 
 class MemoryStream(MessageSource):
-    """A log of messages by offset, from 0. Settling a message only lets its consumer take another.
+    """A log of messages, indexed by offset from 0. Settling a message only frees a slot in the consumer's prefetch.
 
-    Old messages are removed when something is appended or a consumer is added, not by a timer. RabbitMQ, too, removes
-    them only when a segment is full.
+    Old messages are removed when a message is appended or a consumer is added, not by a timer. RabbitMQ is similar: it
+    removes them only when a segment is full.
     """
 
     type = "stream"
@@ -28,7 +28,7 @@ class MemoryStream(MessageSource):
         self._first = 0
 
     def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
-        """Append a message. A stream never refuses one."""
+        """Append a message. A stream never rejects messages."""
         stored.seq = self.taken
         self.taken += 1
         if self._policy.max_age_s is not None:
@@ -42,7 +42,7 @@ class MemoryStream(MessageSource):
         return True
 
     def restore(self, stored: StoredMessage) -> None:
-        """Take a message back that was here when the broker ended."""
+        """Restore a message from the journal after a restart."""
         if not self._log:
             self._first = self.taken = stored.seq
         stored.seq = self.taken
@@ -50,7 +50,11 @@ class MemoryStream(MessageSource):
         self._log.append(stored)
 
     def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:
-        """Add a consumer. `None` means `next`, RabbitMQ's default. A removed offset means the first remaining one."""
+        """Add a consumer that starts at `offset`.
+
+        As in RabbitMQ, the default is `"next"`. If the offset has been removed, the consumer starts at the oldest
+        remaining message.
+        """
         if self._policy.max_age_s is not None:
             self._remove_old(self._timers.clock())
         if offset == "first":
@@ -72,7 +76,7 @@ class MemoryStream(MessageSource):
                 subscription.deliver(subscription.assign(stored))
 
     def messages(self) -> list[Message]:
-        """Return all messages, the oldest first."""
+        """Return all messages, oldest first."""
         return [stored.message for stored in self._log]
 
     def info(self) -> QueueInfo:
@@ -82,7 +86,7 @@ class MemoryStream(MessageSource):
         return QueueDepth(self.name, len(self._log), len(self._consumers), self.unsettled, 0, self.taken)
 
     def purge(self) -> int:
-        raise BusError(f"{self.name!r} is a stream, and a stream cannot be purged; it removes messages by age")
+        raise BusError(f"cannot purge {self.name!r} because it is a stream; streams remove messages by age")
 
     def _remove_old(self, now: float) -> None:
         old = 0

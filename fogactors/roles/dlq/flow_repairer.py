@@ -1,4 +1,4 @@
-"""The part of `dlq-reaper` that advances flows which nobody else does: after a crash, an outage or a full queue."""
+"""The part of `dlq-reaper` that advances flows stalled by a crash, an outage or a full queue."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 
 CONCURRENCY: Final = 8
-"""Flows that are advanced at the same time. The dead letters need some of the store's connections, too."""
+"""The number of flows advanced concurrently. The limit leaves some store connections free for dead letters."""
 
 
 class FlowRepairer(Actor[None]):
-    """The actor that advances all due flows. Several of them may run."""
+    """The actor that advances all due flows. Several instances can safely run at the same time."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None) -> None:
         self._store = context.store
@@ -54,7 +54,7 @@ class FlowRepairer(Actor[None]):
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:
-            return []  # a publish would wait for the link, which waits for this actor to end
+            return []  # A publish would wait for the link, which is waiting for this actor to stop.
         # The heartbeat reports an unavailable store.
         with anyio.move_on_after(self._timings.store_timeout_s), suppress(StoreError):
             return await self._store.flows.due(CONCURRENCY)

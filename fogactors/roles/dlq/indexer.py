@@ -1,8 +1,8 @@
-"""Keeps the index of dead letters up to date with their stream; a part of `dlq-reaper`.
+"""The part of `dlq-reaper` that keeps the dead-letter index in sync with the dead-letter stream.
 
-The index stores its position in the stream in the same step as the records. So an indexer that starts has nothing to
-remember: it reads on from that position, or from the beginning if the index was wiped. If two reapers read the same
-records, the second finds them applied.
+The index stores its stream position atomically with the records, so the indexer needs no state of its own. It resumes
+from that position, or from the beginning if the index was wiped. If two reapers read the same records, the second finds
+that they have already been applied.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.topology import DLQ_STREAM
 
 PREFETCH: Final = 64
-"""Records in hand, and so the largest batch. A record may have a body of a megabyte or two, so not thousands."""
+"""The maximum number of unacknowledged records, and thus the batch size. It is low because a record can be 1-2 MB."""
 SWEEP_TIMEOUT_S: Final = 10.0
 
 Step = Callable[[], Awaitable[None]]
@@ -36,8 +36,11 @@ T = TypeVar("T")
 
 
 class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
-    """The index was wiped or set back, or the stream was declared anew. The stream is read again from behind
-    `position`, or from its beginning (`None`); `previous` is the position before."""
+    """The index was wiped or rolled back, or the stream was recreated.
+
+    The indexer rereads the stream after `position`, or from the beginning if that is `None`. `previous` is the position
+    before the reset.
+    """
 
     at: datetime
     worker: str
@@ -65,7 +68,7 @@ class DeadLetterIndexRecovered(Struct, frozen=True, kw_only=True):
 
 
 class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
-    """The record at `offset` of the stream is neither a dead letter nor a fate. `total`: skipped since the start."""
+    """The stream record at `offset` is not a dead letter or an update. `total` counts skipped records since startup."""
 
     at: datetime
     worker: str
@@ -77,8 +80,11 @@ class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
 
 
 class DLQIndexer(Actor[Step]):
-    """Applies the records of the stream in batches. They wait in a deque and not in the mailbox, so that all that is
-    there is one batch. They are acked when the index has them, and until then the prefetch stops the broker."""
+    """The actor that applies stream records to the index in batches.
+
+    Records are buffered in a deque rather than the mailbox, so that all pending records form one batch. They are
+    acknowledged once they are indexed. Until then, the prefetch limit stops the broker from sending more.
+    """
 
     def __init__(self, context: RoleContext, bus: Bus) -> None:
         self._bus = bus
@@ -91,11 +97,11 @@ class DLQIndexer(Actor[Step]):
         self._consumer: Consumer | None = None
         self._waiting: deque[Delivery] = deque()
         self._position: int | None = None
-        """The position of the index, as far as we know."""
+        """The last known position of the index."""
         self._unverified_since: float | None = None
-        """When reading began at that position, until the stream has delivered a record there."""
+        """The time at which reading started from that position, or `None` once the stream has delivered a record."""
         self._rewound = False
-        """The stream was declared anew and is read from its start, so its offsets may lie before the position."""
+        """Whether a recreated stream is being read from the start, so that its offsets may precede the position."""
         self._unavailable = False
         self._skipped = 0
 
@@ -110,7 +116,7 @@ class DLQIndexer(Actor[Step]):
             await self._close()
 
     async def handle(self, message: Step) -> None:
-        if self._bus.is_open:  # else the link is about to restart this actor
+        if self._bus.is_open:  # Otherwise the link is about to restart this actor.
             try:
                 await message()
             except StoreError as error:
@@ -119,7 +125,7 @@ class DLQIndexer(Actor[Step]):
                     self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
 
     def _post(self, step: Step) -> None:
-        with suppress(ActorError):  # by the mailbox, because a ref would reach the next incarnation
+        with suppress(ActorError):  # Use the mailbox directly, because a ref could reach the next incarnation.
             self.ctx.mailbox.put_nowait(step)
 
     # -- reading
@@ -142,7 +148,7 @@ class DLQIndexer(Actor[Step]):
             self._position = position
 
     async def _work(self) -> None:
-        """Apply the records in hand. They stay there if this raises `StoreError`. Raises `BusError`."""
+        """Apply the buffered records. Raises `BusError` or `StoreError`; after the latter, they remain buffered."""
         while self._waiting:
             batch = list(self._waiting)
             if self._unverified_since is not None:
@@ -159,7 +165,7 @@ class DLQIndexer(Actor[Step]):
         return None
 
     async def _apply(self, fresh: list[Delivery]) -> bool:
-        """Return whether the index has taken the records. Otherwise it is at another position."""
+        """Apply records to the index. Return false if the index was at a different position."""
         records = [record for record in map(self._read, fresh) if record is not None]
         upto = stream_offset(fresh[-1])
         position = await self._call_store(self._store.dlq.apply(self._position, records, upto))
@@ -170,7 +176,7 @@ class DLQIndexer(Actor[Step]):
             return True
         if self._is_behind(position):
             await self._reread(position)
-        else:  # another reaper has brought it further
+        else:  # Another reaper has advanced the index.
             self._position = position
         return False
 
@@ -178,7 +184,7 @@ class DLQIndexer(Actor[Step]):
         return self._position is not None and (position is None or position < self._position)
 
     def _read(self, delivery: Delivery) -> DeadLetterEntry | DeadLetterUpdate | None:
-        """Return a record for the index. One that cannot be read is skipped, or it would block all behind it."""
+        """Decode a record for the index. An unreadable record is skipped, so that it does not block later ones."""
         offset = stream_offset(delivery)
         try:
             if delivery.type == UPDATE_TYPE:
@@ -197,10 +203,10 @@ class DLQIndexer(Actor[Step]):
         await self._open(position)
 
     async def _open(self, position: int | None, *, rewind: bool = False) -> None:
-        """Read the stream from `position` on, or from its start if it does not reach that far (`rewind`).
+        """Consume the stream from `position`, or from the start if `rewind` is set because the stream is too short.
 
-        The record at `position` itself is read once more, to prove that this is the stream that the index knows. For an
-        offset beyond the end of a stream the broker would wait in silence.
+        The record at `position` is read again to verify that this is the stream that was indexed. Given an offset past
+        the end of a stream, the broker would wait without reporting an error.
         """
         await self._close()
         waiting: deque[Delivery] = deque()
@@ -231,12 +237,12 @@ class DLQIndexer(Actor[Step]):
         if consumer is not None:
             await consumer.close()
 
-    # -- forgetting
+    # -- expiry
 
     async def _sweep(self) -> None:
-        """Remove letters that the stream has forgotten, and purge those whose reason has a shorter retention.
+        """Remove dead letters that have expired from the stream, and purge those whose reason has a shorter retention.
 
-        Raises `StoreError`. Letters that it does not reach in time are left to the next sweep.
+        Raises `StoreError`. Dead letters that are not processed in time are left for the next sweep.
         """
         now, index = self._now(), self._store.dlq
         await self._call_store(index.sweep(now - timedelta(seconds=self._dlq.retention_s)))
@@ -255,7 +261,7 @@ class DLQIndexer(Actor[Step]):
     # -- the store and events
 
     async def _call_store(self, call: Awaitable[T]) -> T:
-        """Wait for the index's answer. Raises `StoreError`."""
+        """Await a call to the index, with a timeout. Raises `StoreError`."""
         result = await within(self._timings.index_timeout_s, call)
         if self._unavailable:
             self._unavailable = False

@@ -1,24 +1,24 @@
-"""`dlq-reaper`: gives every dead letter its end and its place in the stream, so that nobody waits for it for ever.
+"""`dlq-reaper` records a result for each dead-lettered task, so that no caller waits forever, and stores dead letters.
 
-A task that the broker gave up on has no result yet, so it is recorded here as `worker_lost`, unless there is one after
-all. While the store is unavailable that result waits in `results.pending`, as an executor's results do, and no letter
-waits for it. An executor records the result of a task that it gave up on itself, before it acks. Were it recorded here
-as well, the executor would take its own result for a duplicate and announce it to nobody.
+A task that the broker dead-lettered has no result yet, so the reaper records it as `worker_lost` unless a result turns
+out to exist. While the store is unavailable, that result is queued in `results.pending` like an executor's results, and
+dead letters are not delayed. When an executor dead-letters a task, it records the result itself before acknowledging.
+If the reaper recorded it too, the executor would treat its own result as a duplicate and never announce it.
 
-Every letter is published to the stream `dlq.parked`, and only then acked. In between, a policy may replay it.
+Every dead letter is published to the `dlq.parked` stream before it is acknowledged. A policy may replay it in between.
 
-| step | after a crash behind it |
+| Step | Effect of a crash after this step |
 |---|---|
-| record the result | the record is there, and stays |
-| or publish it to `results.pending` | it is there twice: one is recorded, the other counted as a duplicate |
-| publish the letter to the stream | the letter is there twice, with the same id, so it counts as one |
-| publish the replay | the same generation of the task runs twice at most, and is recorded once |
-| mark it in the index | the index shows that it was replayed, so only the next steps are repeated |
-| publish its fate to the stream | as above |
-| ack | |
+| Record the result | The existing record is kept. |
+| Or publish it to `results.pending` | It is published twice. One copy is recorded, and the other is a duplicate. |
+| Publish the dead letter to the stream | It is stored twice with the same ID, so it counts as one. |
+| Publish the replay | The same generation of the task runs at most twice, and is recorded once. |
+| Mark it as replayed in the index | The index shows the replay, so only the remaining steps are repeated. |
+| Publish the update to the stream | The same as for the previous step. |
+| Acknowledge | None. |
 
 The reaper also records the results that were published to `results.pending` while the store was unavailable, and
-sets the limits of the history of tasks.
+applies the limits of the task history.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDI
 
 PREFETCH: Final = 32
 RESULTS_PREFETCH: Final = 100
-"""Results in hand. They are recorded together, so that the store also writes them to its disk together: one by one, the
-results of a busy minute would take several minutes."""
+"""The maximum number of unacknowledged results. They are recorded concurrently, so that the store can batch its disk
+writes. Recording them one at a time would take several minutes for each minute of heavy load."""
 LIMIT_EVERY_S: Final = 60.0
-"""The limits of the history are set again and again: the store may have lost them, and old records expire."""
+"""The interval for reapplying the history limits, which expires old records and restores limits that the store lost."""
 UNANNOUNCED: Final = "result.untold"
-"""The type of a result in `results.pending` that nobody was told of; an executor announces its own before it publishes
-them there. `reply_to` is the task's."""
+"""The message type for a result in `results.pending` that has not been announced yet. The message carries the task's
+`reply_to`. Executors do not use this type, because they announce their results before publishing them there."""
 
 Step = Callable[[], Awaitable[None]]
 """Work for the reaper. If it raises `BusError`, it is retried later."""
@@ -76,7 +76,7 @@ Step = Callable[[], Awaitable[None]]
 
 @dataclass(slots=True, eq=False)
 class _Held:
-    """An entry of `dlq` and how far it has come. After a refusal its steps go on from there."""
+    """A message from `dlq` and its progress. After a failed publish, processing resumes at the failed step."""
 
     delivery: Delivery
     dead_letter: DeadLetter | None = None
@@ -86,7 +86,7 @@ class _Held:
 
 
 class DLQReaper(ConsumerActor):
-    """Handles one letter at a time: dead letters are rare, and so their order is kept."""
+    """The consumer of dead letters. They are rare, so it handles one at a time, which preserves their order."""
 
     def __init__(self, context: RoleContext, bus: Bus, history: HistoryWriter | None = None) -> None:
         super().__init__(bus)
@@ -109,7 +109,7 @@ class DLQReaper(ConsumerActor):
 
     async def on_message(self, message: Step) -> None:
         if not self.bus.is_open:
-            return  # the link is about to restart this actor, and a publish would wait for it and delay that
+            return  # The link is about to restart this actor, and a blocked publish would delay the restart.
         try:
             await message()
         except BusError:
@@ -123,11 +123,11 @@ class DLQReaper(ConsumerActor):
             await self._reap(held)
         except BusError:
             raise
-        except Exception as error:  # it would be raised again each time, so the letter is kept together with it
+        except Exception as error:  # A retry would fail the same way, so store the message with the error.
             await self._store_bytes(held, error)
 
     async def _reap(self, held: _Held) -> None:
-        """Take the steps in the module's table. Raises `BusError` if a publish fails."""
+        """Perform the steps listed in the module docstring. Raises `BusError` if a publish fails."""
         delivery = held.delivery
         dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
@@ -141,7 +141,7 @@ class DLQReaper(ConsumerActor):
         if not held.stored:
             await self._store_dead_letter(dead_letter)
             held.stored = True
-            if dead_lettered_by_broker:  # an executor has emitted this event itself
+            if dead_lettered_by_broker:  # Otherwise the executor has already emitted this event.
                 self.ctx.emit(dead_lettered(dead_letter, self._worker))
         if self._dlq.policy(dead_letter.reason).replays(dead_letter):
             await self._replay(held, dead_letter)
@@ -150,7 +150,7 @@ class DLQReaper(ConsumerActor):
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()
         dead_letter = from_delivery(delivery, now, self._worker)
-        # The writer's clock may be wrong by years, and then the letter would be forgotten at once or never.
+        # If the writer's clock is off by years, the dead letter would expire immediately or never.
         keep_s = self._dlq.policy(dead_letter.reason).retention_s or self._dlq.retention_s
         if not 0 <= (now - dead_letter.last).total_seconds() < keep_s:
             dead_letter.last = now
@@ -192,7 +192,7 @@ class DLQReaper(ConsumerActor):
             replay = self._replay_of(dead_letter)
             if replay is None:
                 return
-            # The index may be behind or unavailable: then the same generation is published twice, and runs once more.
+            # If the index is lagging or unavailable, the same generation is published again and runs a second time.
             known = await self._breaker.try_call(self._store.dlq.get, dead_letter.id)
             if known is not None and known.generation > dead_letter.generation:
                 return
@@ -201,19 +201,19 @@ class DLQReaper(ConsumerActor):
                 await self._breaker.try_call(self._store.result, dead_letter.task_id) if dead_letter.task_id else None
             )
             if known is not None and known.generation == dead_letter.generation and known.state == "replayed":
-                # A reaper that crashed in between may have marked it without publishing its fate.
+                # A reaper may have marked it as replayed and then crashed before publishing the update.
                 at, by = known.since or at, known.by
             elif record is not None and record.generation > dead_letter.generation:
-                pass  # a reaper crashed after its publish, and the replay has ended: only the mark is missing
+                pass  # A reaper crashed after publishing the replay, which has finished. Only the mark is missing.
             elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
-                return  # its executor crashed between letter and record, and another one ran the task
+                return  # The executor crashed before recording the failure, and another executor ran the task.
             else:
                 await self._open_bus().publish(replay.exchange, replay.key, replay.message, timeout=self._publish_s)
                 self._emit_replayed(dead_letter, at)
             held.update = DeadLetterUpdate(
                 id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
             )
-        # Marked before it comes round by the stream: after a crash the next reaper sees at once that it was replayed.
+        # Update the index directly, ahead of the stream, so that after a crash the next reaper sees the replay.
         await self._breaker.try_call(self._store.dlq.mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
@@ -222,9 +222,9 @@ class DLQReaper(ConsumerActor):
         due = now + timedelta(seconds=self._dlq.policy(dead_letter.reason).replay_after_s)
         try:
             replay = replay_of(dead_letter, not_before=due, now=now)
-        except FogError:  # it has no body any more
+        except FogError:  # The body is no longer available.
             return None
-        # Bytes that are no task do not count their replays, so a policy would replay them for ever.
+        # Only tasks count their replays, so a policy would replay any other message forever.
         return replay if replay.is_task else None
 
     def _emit_replayed(self, dead_letter: DeadLetter, at: datetime) -> None:
@@ -240,11 +240,11 @@ class DLQReaper(ConsumerActor):
             )
         )
 
-    # -- results that waited for the store
+    # -- pending results
 
     def _take_result(self, delivery: Delivery) -> None:
         self._results.append(delivery)
-        if len(self._results) == 1:  # with more in hand the step below is due already
+        if len(self._results) == 1:  # With more results buffered, the step is already scheduled.
             self.put(self._record_results)
 
     async def _record_results(self) -> None:
@@ -291,7 +291,7 @@ class DLQReaper(ConsumerActor):
                 worker=result.worker or self._worker,
                 task_id=result.task_id,
                 name=result.name,
-                queue_tier="",  # a result does not say which queue its task came from
+                queue_tier="",  # A result does not record which queue its task came from.
                 priority="normal",
                 attempt=result.attempts,
             )

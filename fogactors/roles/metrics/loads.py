@@ -1,4 +1,4 @@
-"""Asks the executors of a process for their load, for heartbeats and reports."""
+"""Query the load of a process's executors, for heartbeats and metric reports."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from fogactors.tasks.executor.run_queue import Load
 from fogactors.tasks.requests import GetLoad
 
 LOAD_S: Final = 0.5
-"""Seconds for an executor's answer."""
+"""The timeout in seconds for an executor's reply."""
 
 
 async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load]:
-    """Return the loads of `executors` (paths) in their order, without those that are down or too busy to answer."""
+    """Return the loads of the executors at these paths, in order. Omit any that are down or too busy to reply."""
     loads: dict[str, Load] = {}
 
     async def ask(path: str) -> None:

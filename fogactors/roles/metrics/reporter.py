@@ -1,7 +1,7 @@
-"""The reports of a process to `metrics.topic`: the load of its node, the tasks that its tiers hold, and its totals.
+"""Publish a process's metrics to `metrics.topic`: the node's load, the tasks in each tier, and the running totals.
 
-A reporter has no link before it, and needs no broker to start: a report that cannot be sent is lost, and the next one
-says all of it again. While the broker is unavailable each report costs one try to connect.
+The reporter does not depend on a link, and starts without a broker. A report that cannot be sent is dropped, because
+the next one contains the same information. While the broker is unavailable, each report makes one connection attempt.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from fogactors.wire.codec import encode
 from fogactors.wire.topology import DLQ, METRICS, RESULTS_PENDING
 
 FIRST_S: Final = 1.0
-"""Seconds from the start to the first report, at most: soon, but long enough to measure a load."""
+"""The maximum delay in seconds before the first report. It is just long enough to measure the load."""
 OPEN_S: Final = 3.0
 SEND_S: Final = 3.0
 LAST_S: Final = 1.0
-"""Seconds for the last report, when the process stops."""
+"""The timeout in seconds for the final report at shutdown."""
 CLOSE_S: Final = 0.5
-"""With `LAST_S` less than the program's budget leaves after a whole drain."""
+"""The timeout in seconds for closing the connection. It and `LAST_S` must fit in the time left after a full drain."""
 
 
 class MetricsLost(Struct, frozen=True, kw_only=True):
@@ -56,7 +56,7 @@ class MetricsRecovered(Struct, frozen=True, kw_only=True):
 
 
 class Reporter(Actor[Any]):
-    """The reporter of a process. `executors`: paths of its executors; `queues`: those whose depth it reports."""
+    """The actor that reports a process's metrics, including the load of `executors` and the depth of `queues`."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class Reporter(Actor[Any]):
     async def on_start(self) -> None:
         self._unsubscribe = self.ctx.system.events.subscribe(self._totals.count)
         self._last = self.ctx.now()
-        psutil.cpu_percent()  # of the time since the last call in this thread: the first says nothing
+        psutil.cpu_percent()  # This measures since the thread's previous call, so the first value is meaningless.
 
     async def run(self) -> None:
         interval_s = self._config.interval_s
@@ -95,7 +95,7 @@ class Reporter(Actor[Any]):
             with anyio.move_on_after(LAST_S if self.ctx.stop_requested else interval_s):
                 await self._send(await self._report())
             due = max(due + interval_s, self.ctx.now())
-        if not self._reported_stop:  # the stop came while a report was sent
+        if not self._reported_stop:  # The stop request arrived while a report was being sent.
             with anyio.move_on_after(LAST_S):
                 await self._send(await self._report())
         raise StopRequested
@@ -132,7 +132,7 @@ class Reporter(Actor[Any]):
                 await self._bus.open(timeout=OPEN_S)
             if report.process is not None:
                 report.process.queues = await self._depths()
-            # It expires, or a sink that comes back after an hour would take a process for alive that is gone.
+            # Reports expire, so that a sink that recovers from a long outage does not list dead processes as alive.
             message = Message(encode(report), type="node_metrics", persistent=False, expiration=self._config.silent_s)
             key = f"metrics.node.{self._node}.{self._role}"
             await self._bus.publish(METRICS, key, message, mandatory=False, timeout=SEND_S)
@@ -152,7 +152,7 @@ class Reporter(Actor[Any]):
             try:
                 depths[queue] = (await self._bus.inspect(queue)).ready
             except QueueMissing:
-                continue  # the rest is reported all the same
+                continue  # Still report the other queues.
         return depths
 
 
@@ -169,8 +169,8 @@ def _tier_load(load: Load) -> TierLoad:
 
 
 def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) -> tuple[SupervisorSpec, ...]:
-    """Return the trees of a process with these roles and executors of these tiers; empty: it reports nothing."""
-    # A heartbeat runs beside every role, so it does not count as another one.
+    """Return the reporter's tree for a process with these roles and tiers, or an empty tuple if it sends no reports."""
+    # The heartbeat runs alongside every role, so it does not count as a separate role.
     names, config = [role for role in roles if role != "heartbeat"], context.metrics
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
         return ()
@@ -178,7 +178,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     totals = Totals(dict.fromkeys((*tiers, *helped)))
     bus, clock = context.create_bus("metrics"), context.store.clock
     role = names[0] if len(names) == 1 else ALL_ROLES
-    # The reaper's user may inspect them; an executor's may not.
+    # The reaper's broker user may inspect these queues, but an executor's may not.
     queues = (DLQ, RESULTS_PENDING) if "dlq-reaper" in names else ()
     reporter = ChildSpec(
         id="reporter",

@@ -1,6 +1,6 @@
-"""The last report of every process that still reports.
+"""The latest report from every process that is still reporting.
 
-The event loop takes them, and the thread that serves `/metrics` reads them.
+The event loop adds reports, and the thread that serves `/metrics` reads them.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import Final, Literal, Protocol, get_args
 from fogactors.messages import NodeMetrics, ProcessTotals
 
 REPORTING: Final = ("tier-executor", "dlq-reaper", "node-sentinel")
-"""The roles whose processes report."""
+"""The roles that send reports."""
 ALL_ROLES: Final = "up"
-"""The role in the report of a process that runs several."""
+"""The role name reported by a process that runs several roles."""
 
 MAX_PROCESSES: Final = 2000
-"""Processes at a time. Anybody may send reports, and each process is a few hundred series."""
+"""The maximum number of processes tracked. Any client can send reports, and each process adds a few hundred series."""
 MAX_BUCKETS: Final = 50
-"""Buckets of a histogram. Their bounds come with the report, and each is a series."""
+"""The maximum number of histogram buckets. The report specifies their bounds, and each bucket is a series."""
 REPLACED: Final = 8
-"""Earlier incarnations of one process id that are remembered while a later one reports."""
+"""The number of earlier incarnations remembered for each process ID, so that their reports can be ignored."""
 
 _NODE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ROLES: Final = frozenset((*REPORTING, ALL_ROLES))
@@ -32,7 +32,7 @@ ReportOutcome = Literal["accepted", "stale", "rejected"]
 
 
 class MetricsServer(Protocol):
-    """The server of `/metrics`, which is in `observe`, where Prometheus' library may be used."""
+    """The `/metrics` server. It is implemented in `observe`, which may import the Prometheus library."""
 
     def close(self) -> None:
         """Stop serving."""
@@ -40,7 +40,7 @@ class MetricsServer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReceivedReport:
-    """A report, its part on the process, and the time of its arrival in seconds of the sink's clock."""
+    """A report, its process totals, and its arrival time in seconds on the sink's clock."""
 
     report: NodeMetrics
     process: ProcessTotals
@@ -56,11 +56,11 @@ class Reports:
     """The last report of each process.
 
     Args:
-        tiers: the names of tiers that reports may have. Names become labels, and a label from an open set would make
-            series without end.
-        queues: the names of queues that they may have.
-        silent_s: seconds without a report after which a process is gone.
-        clock: returns seconds.
+        tiers: The tier names allowed in reports. Names become labels, so arbitrary names would create an unbounded
+            number of series.
+        queues: The queue names allowed in reports.
+        silent_s: The number of seconds without a report after which a process is considered stopped.
+        clock: Returns the current time in seconds.
     """
 
     def __init__(
@@ -80,11 +80,11 @@ class Reports:
         self.counts: dict[ReportOutcome, int] = dict.fromkeys(get_args(ReportOutcome), 0)
 
     def take(self, report: NodeMetrics) -> ReportOutcome:
-        """Take a report, and return what became of it.
+        """Process a report and return the outcome.
 
-        `stale`: a later one is known, as after a redelivery. So is the report of an earlier incarnation, which an
-        update lets run until the new one is up: counters would jump between the two. `rejected`: it has unknown names,
-        or its parts do not fit together.
+        A report is `stale` if a later one has been received, as after a redelivery. Reports from an earlier incarnation
+        are also stale: a rolling update keeps the old process running until the new one is up, and counters would
+        otherwise alternate between the two. A report is `rejected` if it has unknown names or is inconsistent.
         """
         now, process = self._clock(), report.process
         if process is None or not self._is_ours(report, process):
@@ -103,23 +103,23 @@ class Reports:
             if not again:
                 self._replaced[key] = (*before, known.process.incarnation)[-REPLACED:]
         self._replaced = {each: before for each, before in self._replaced.items() if each in alive}
-        # A new dict instead of a change, because another thread may be reading the old one.
+        # Replace the dict instead of mutating it, because another thread may be reading it.
         self._seen = {**alive, key: ReceivedReport(report, process, now)}
         self.counts["accepted"] += 1
         return "accepted"
 
     def reject(self) -> ReportOutcome:
-        """Count a message as refused that is no report, or none that can be used."""
+        """Count a message as rejected because it is not a usable report."""
         self.counts["rejected"] += 1
         return "rejected"
 
     def alive(self) -> list[ReceivedReport]:
-        """Return the last report of each process that is not gone, in a fixed order. Any thread may call this."""
+        """Return the latest report of each live process, in a stable order. This is thread-safe."""
         now = self._clock()
         return [seen for _, seen in sorted(self._seen.items()) if now - seen.at < self._silent_s]
 
     def age_s(self, seen: ReceivedReport) -> float:
-        """Return the seconds since a report came."""
+        """Return the number of seconds since a report arrived."""
         return self._clock() - seen.at
 
     def _is_ours(self, report: NodeMetrics, process: ProcessTotals) -> bool:
@@ -134,7 +134,7 @@ class Reports:
             and len(set(tiers)) == len(tiers)
             and len(set(queue_totals)) == len(queue_totals)
             and sorted(process.bounds_s) == process.bounds_s
-            # As written in the label: two bounds that read alike would be one series twice, which spoils the page.
+            # Compare the bounds as labels. Two identical labels would duplicate a series and invalidate the page.
             and len({f"{bound:g}" for bound in process.bounds_s}) == len(process.bounds_s) <= MAX_BUCKETS
             and all(len(histogram.counts) == len(process.bounds_s) + 1 for histogram in histograms)
         )

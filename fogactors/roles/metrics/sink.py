@@ -1,7 +1,7 @@
-"""`metrics-sink`: takes the reports of all processes and serves them to Prometheus.
+"""`metrics-sink` collects the reports of all processes and serves them to Prometheus.
 
-It stores nothing: each process counts for itself, and after a restart the sink has all reports again within an
-interval. Run one of them: two would share the queue, and each would have half of the reports.
+It persists nothing. Each process keeps its own totals, so a restarted sink is up to date within one reporting interval.
+Run only one sink: two would share the queue, and each would receive half of the reports.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ CLOSE_S: Final = 2.0
 
 
 class ReportRejected(Struct, frozen=True, kw_only=True):
-    """A report cannot be used, e.g. of a node with other tiers. `total`: how many so far; emitted at the 1st, 2nd, 4th,
-    8th ..."""
+    """A report was rejected, for example because its node has different tiers.
+
+    `total` is the number of rejections so far. The event is emitted only when that number is a power of two.
+    """
 
     at: datetime
     key: str
@@ -42,7 +44,7 @@ class ReportRejected(Struct, frozen=True, kw_only=True):
 
 
 class MetricsEndpoint(Actor[Any]):
-    """The owner of the server. It needs no broker, so that `/metrics` is there while the broker is unavailable."""
+    """The actor that owns the metrics server. It needs no broker, so `/metrics` stays available during an outage."""
 
     def __init__(self, reports: Reports, serve: Callable[[Reports], MetricsServer]) -> None:
         self._reports = reports
@@ -75,8 +77,8 @@ class MetricsSink(ConsumerActor):
         try:
             report = decode(message.body, NodeMetrics, message.content_type)
             if self._reports.take(report) == "rejected":
-                self._rejected(message, "its role, a tier, a queue or a histogram is not known here")
-        except Exception as error:  # these bytes are no report, or it cannot be compared with the one before
+                self._rejected(message, "the report has an unknown role, tier or queue, or an invalid histogram")
+        except Exception as error:  # The message is not a report, or cannot be compared with the previous one.
             self._reports.reject()
             self._rejected(message, str(error))
         await message.ack()
@@ -88,7 +90,7 @@ class MetricsSink(ConsumerActor):
 
 
 def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
-    """Return the trees of the sink; empty where no port is set, as in `fogactors up` on a laptop."""
+    """Return the sink's trees, or an empty tuple if no port is set, which is the default for `fogactors up`."""
     config, serve = context.metrics, context.serve_metrics
     if config is None or serve is None or config.port == 0:
         return ()

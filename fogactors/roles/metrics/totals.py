@@ -1,6 +1,7 @@
-"""The totals of this process since it began: counts that only grow, and the few states that hold now.
+"""This process's counters since startup, and a few gauges for its current state.
 
-Made from events alone. Durations are histograms of fixed bounds: quantiles of several processes cannot be added.
+All values are derived from events. Durations use histograms with fixed bounds, because quantiles cannot be aggregated
+across processes.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from fogactors.tasks.events import (
 from fogactors.tasks.schedules.rules import RunsMissed, RunsSkipped
 
 BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
-"""Seconds: from the cost of a queue to the default time limit of a task."""
+"""The histogram bounds in seconds, ranging from the overhead of a queue to the default time limit of a task."""
 
 _EXECUTOR: Final = "/executor"
 _WATCHER: Final = "/node-sentinel/watcher"
@@ -40,14 +41,15 @@ _HEARTBEAT: Final = "/heartbeat/beat"
 
 
 class Totals:
-    """The counts of one process; `count` is for `Events.subscribe`.
+    """The counters of one process. Pass the `count` method to `Events.subscribe`.
 
-    Its size is bounded by tiers, priorities and reasons, never by how many tasks there were. It outlives the actor that
-    reports it, because an incarnation is one of the process.
+    Memory use depends on the number of tiers, priorities and reasons, but not on the number of tasks. The object
+    outlives the reporter actor, because its incarnation ID identifies the process rather than the actor.
 
     Args:
-        tiers: those whose tasks the process runs. The first report has their counts, with 0: Prometheus' `increase()`
-            does not count the first value of a series, so an alert would miss the first event.
+        tiers: The tiers whose tasks the process runs. The first report includes their counters with a value of 0.
+            Prometheus's `increase()` ignores the first value of a series, so an alert would otherwise miss the first
+            event.
     """
 
     def __init__(self, tiers: Iterable[str] = ()) -> None:
@@ -57,7 +59,7 @@ class Totals:
         self.dead_letters: Counter[Reason] = Counter()
         self.duplicates = 0
         self.restarts = 0
-        """Incarnations of actors after the first."""
+        """The number of actor restarts."""
         self.loop_blocks = 0
         self.runs_missed = 0
         self.runs_skipped = 0
@@ -69,7 +71,7 @@ class Totals:
         self._seq = 0
 
     def next(self) -> ProcessTotals:
-        """Return the counts for one report. Encode it at once: it shares what is counted on."""
+        """Return the totals for the next report. Encode them immediately, because they share the live counters."""
         self._seq += 1
         return ProcessTotals(
             id=os.getpid(),
@@ -89,7 +91,7 @@ class Totals:
         )
 
     def count(self, event: object) -> None:
-        """Count an event; one that says nothing about totals changes nothing."""
+        """Update the totals for an event. Unrelated events are ignored."""
         match event:
             case TaskStarted():
                 queue = self._totals_for(event)
@@ -108,7 +110,7 @@ class Totals:
                 self._totals_for(event).requeued += 1
             case WorkerCrashed():
                 self._totals_for(event).crashed += 1
-            case DeadLetterStored():  # only the reaper sees all: subscribers and task queues send no reports
+            case DeadLetterStored():  # Count at the reaper, because subscribers and task queues send no reports.
                 self.dead_letters[event.reason] += 1
             case DuplicateResult():
                 self.duplicates += 1
@@ -116,7 +118,7 @@ class Totals:
                 self.store_unavailable.add(event.worker)
             case ResultStoreRecovered():
                 self.store_unavailable.discard(event.worker)
-            case HeartbeatLost():  # a process without tasks to record notices only here that the store is unavailable
+            case HeartbeatLost():  # This is how a process with no results to record detects a store outage.
                 self.store_unavailable.add(_HEARTBEAT)
             case HeartbeatRecovered():
                 self.store_unavailable.discard(_HEARTBEAT)
@@ -134,13 +136,13 @@ class Totals:
             case ActorStarted(incarnation=number) if number > 1:
                 self.restarts += 1
             case ActorExited(path=path) if path.endswith(_EXECUTOR):
-                # Its next incarnation does not know that the store was away, and would never say that it is back.
+                # The restarted executor does not know about the outage, so it would never report the recovery.
                 tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
                 self.store_unavailable = {each for each in self.store_unavailable if each.rpartition("/")[2] != tier}
             case ActorExited(path=path) if path.endswith(_HEARTBEAT):
-                self.store_unavailable.discard(_HEARTBEAT)  # as with an executor
+                self.store_unavailable.discard(_HEARTBEAT)  # The same applies to the heartbeat actor.
             case ActorExited(path=path) if path.endswith(_WATCHER):
-                self._cluster.clear()  # the next incarnation says again what holds
+                self._cluster.clear()  # The restarted watcher reports the active conditions again.
             case _:
                 pass
 
@@ -160,6 +162,6 @@ def _histogram() -> Histogram:
 
 
 def _add(histogram: Histogram, seconds: float) -> None:
-    inside = seconds if seconds > 0 else 0.0  # clocks of two machines differ, so a wait may be below 0
+    inside = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a wait negative.
     histogram.counts[bisect_left(BOUNDS_S, inside)] += 1
     histogram.sum_s += inside

@@ -1,1 +1,1 @@
-"""The parts of `node-sentinel`, one actor a file; `fogactors.roles.sentinel.tree` puts them together."""
+"""The actors of `node-sentinel`. `fogactors.roles.sentinel.tree` assembles them into a supervision tree."""

@@ -1,4 +1,4 @@
-"""Forms the cluster, joins and rejoins it: looks, lets the plan decide, carries the action out, and looks again."""
+"""Form, join and rejoin the cluster by repeatedly polling its state, planning an action and executing it."""
 
 from __future__ import annotations
 
@@ -31,37 +31,37 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
-"""Seconds between two looks that ask only port mappers and Redis."""
+"""The interval in seconds between polls that query only the port mappers and Redis."""
 BOOT_POLL_S: Final = 2.0
-"""Seconds between two status calls while the broker boots: each call takes processor time from it."""
+"""The interval in seconds between status calls while the broker boots. Each call competes with it for CPU time."""
 PAUSE_FACTOR: Final = 2.0
-"""A pause is at least this many times as long as the status call before it: on a busy machine a call takes seconds of
-processor time that the brokers need."""
+"""The minimum ratio of a pause to the duration of the preceding status call. On a busy machine, a call uses seconds of
+CPU time that the brokers need."""
 MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
-"""Looks in a row at which a peer may disagree about the members."""
+"""The number of consecutive polls in which a peer may report different members."""
 MAX_UNRESPONSIVE: Final = 3
-"""Status calls in a row without an answer, after which a settled node is asked for something that it knows itself."""
+"""The number of consecutive status timeouts after which a settled node is checked with a purely local query."""
 ANNOUNCEMENT_TTL_S: Final = 60.0
-"""Seconds for which others believe that a node is blank, or joins another. It says so again at each look at its peers,
-which takes most of a minute on a busy machine."""
+"""The lifetime in seconds of an announcement that a node is blank or joining. The node renews it each time it polls its
+peers, which can take almost a minute on a busy machine."""
 RECOVER_S: Final = 600.0
-"""Seconds for which others wait for a recovery whose sentinel has crashed."""
+"""The time in seconds that other nodes wait for a recovery if the recovering sentinel has crashed."""
 RETRY_S: Final = 5.0
-"""Seconds before a server that ended by itself is started again: a lasting fault must not keep a core busy."""
+"""The delay in seconds before restarting a crashed server, so that a persistent fault does not keep a core busy."""
 
 
 class NotFormed(FogError):
-    """A step failed, or the node has waited for its longest time. The supervisor starts the builder again."""
+    """A step failed or a wait timed out. The supervisor restarts the builder."""
 
 
 def blank_lease(node: str) -> str:
-    """Return the key under which a blank node announces itself: held by its own name, then by the node it joins."""
+    """Return the lease key that announces a blank node. Its holder is the node itself, and later the node it joins."""
     return f"fog:cluster:blank:{node}"
 
 
 class ClusterBuilder(SentinelActor):
-    """Carries out the plan. All that must survive its crash is stored with the node, its data or its peers."""
+    """The actor that executes the plan. State that must survive a crash is kept by the node, its data or its peers."""
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
@@ -85,10 +85,10 @@ class ClusterBuilder(SentinelActor):
         raise StopRequested
 
     async def _tick(self) -> float:
-        """Look once and carry out what follows from it. Return the seconds until the next look."""
+        """Poll once and execute the planned action. Return the number of seconds until the next poll."""
         action = plan.plan(await self._view(fresh=False))
         if isinstance(action, plan.Bootstrap | plan.ForgetThenJoin | plan.WipeThenJoin | plan.Join | plan.Recover):
-            # These cannot be undone, and time has passed since the look: check their conditions on a fresh one.
+            # These actions are irreversible and the view may be outdated, so recheck them against a fresh view.
             action = plan.plan(await self._view(fresh=True))
         self._emit_action(action)
         return await self._execute(action)
@@ -99,11 +99,11 @@ class ClusterBuilder(SentinelActor):
             case plan.Bootstrap():
                 state.fresh = True
                 number = self._incarnations.next(self._latest)
-                # Remove what an interrupted join has left. With its files and its mark the new cluster would be taken
-                # for a join that did not find its cluster, and be ended, each time anew.
+                # Remove the files and the marker of an interrupted join. Otherwise the new cluster would be mistaken
+                # for a join that failed to find its cluster, and would be killed on every start.
                 data.clear_joining()
                 data.unmark("growing")
-                data.unmark("joining")  # comes last: without this mark the files above would be kept
+                data.unmark("joining")  # This comes last, because `clear_joining` does nothing without the marker.
                 data.set_incarnation(number)
                 await self._announce(None)
                 await self._start()
@@ -113,7 +113,7 @@ class ClusterBuilder(SentinelActor):
                 if state.server.starts and not state.has_started and waited_s < RETRY_S:
                     return RETRY_S - waited_s
                 await self._announce(None)
-                # After an interrupted join the node may not be a member yet; then it joins the same node now.
+                # After an interrupted join, the node may not be a member yet. In that case it joins the same peer.
                 await self._start(join=next(iter(data.named("joining")), None))
                 return POLL_S
             case plan.Join(peer):
@@ -122,7 +122,7 @@ class ClusterBuilder(SentinelActor):
                 number = self._incarnations.next(self._latest)
                 data.clear_joining()
                 data.set_incarnation(number)
-                await self._announce(peer)  # another blank node need not wait until this one is a member
+                await self._announce(peer)  # Other blank nodes can then join without waiting for this one.
                 await self._start(join=peer)
                 return POLL_S
             case plan.Recover():
@@ -133,7 +133,7 @@ class ClusterBuilder(SentinelActor):
                 self._peers_asked_at = float("-inf")
                 return 0.0
             case plan.WipeThenJoin():
-                state.unsettle("its data is put aside: it was forgotten")
+                state.unsettle("the node was removed from the cluster, and its data is being archived")
                 await state.server.kill()
                 data.archive()
                 state.has_started = False
@@ -148,7 +148,7 @@ class ClusterBuilder(SentinelActor):
             case plan.Ready(missing):
                 if self._silent or not await self._settle(missing):
                     return self._poll_interval(state.timings.cluster_poll_s)
-                # A missing node that boots is about to run: look again soon, so that the cluster knows of it.
+                # If a missing node is booting, poll again soon to detect its return promptly.
                 boots = missing and "up" in (await probe_peers(missing, state.config.epmd_port)).values()
                 return self._poll_interval(state.timings.cluster_poll_s) if boots else state.config.watch_interval_s
 
@@ -156,22 +156,22 @@ class ClusterBuilder(SentinelActor):
         return max(rest_s, min(PAUSE_FACTOR * self._status_s, MAX_PAUSE_S))
 
     async def _sleep(self, seconds: float) -> None:
-        """Wait until the next look is due, somebody asks for one, the server ends, or a stop is requested."""
+        """Wait until the next poll is due or requested, the server exits, or a stop is requested."""
         server, poll_requested = self._state.server, self._state.poll_requested
         if server.running:
             await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, timeout_s=seconds)
-        elif not self._state.settled:  # else the server ended during this turn, and the next is due at once
+        elif not self._state.settled:  # Otherwise the server exited during this tick, so poll again immediately.
             await first_of(self.ctx.wait_stop, poll_requested.wait, timeout_s=seconds)
 
-    # -- looking
+    # -- polling
 
     async def _view(self, *, fresh: bool) -> plan.View:
-        """Return all that the plan needs. `fresh`: ask the peers now, also if no decision depends on them yet."""
+        """Collect the inputs of the plan. If `fresh` is true, query the peers instead of using cached results."""
         state = self._state
         data = state.data.state()
         server, own, failed = await self._own()
         self._own_status = own
-        # Only while the server is stopped: with a running one a node that joins may become a member at any moment.
+        # Announce only while the server is stopped, because a running node may complete its join at any moment.
         if server == "stopped" and (data == "blank" or (data == "joining" and failed)):
             await self._announce(state.node)
         peers = await self._ask_peers(server, data, own, failed=failed, fresh=fresh)
@@ -194,11 +194,11 @@ class ClusterBuilder(SentinelActor):
         )
 
     async def _own(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
-        """Return the state of our own server, its status, and whether it has failed with the data that it has."""
+        """Return the local server's state, its cluster status, and whether it has failed with its current data."""
         state, server = self._state, self._state.server
         if not server.running:
             if state.settled:
-                state.unsettle("its server ended")
+                state.unsettle("the server exited")
             if server.starts and self._exited_at < server.started_at:
                 self._exited_at = time.monotonic()
             return "stopped", None, server.starts > 0 and not state.has_started
@@ -208,15 +208,15 @@ class ClusterBuilder(SentinelActor):
         except CtlFailed as error:
             self._silent = self._silent + 1 if error.kind == "timeout" else 0
             if state.settled and self._silent and (self._silent < MAX_UNRESPONSIVE or await state.ctl.is_responsive()):
-                return "up", state.status, False  # it is slow, or waits for a peer that does not answer; it is not down
-            state.unsettle(f"its server does not say that it is up: {error}")
+                return "up", state.status, False  # The node is slow or waiting for an unresponsive peer, but not down.
+            state.unsettle(f"the server's status check failed: {error}")
             if state.has_started:
-                return "starting", None, False  # whatever keeps it from answering, we must not end it
+                return "starting", None, False  # Never kill a server that has been up, even if it stops responding.
             booting_s = time.monotonic() - server.started_at
             if booting_s > state.config.boot_timeout_s:
                 await server.kill()
                 raise NotFormed(
-                    f"{state.node} did not come up within {state.config.boot_timeout_s:g} s and is restarted; "
+                    f"{state.node} did not come up within {state.config.boot_timeout_s:g} s and will be restarted; "
                     "increase [cluster] boot_timeout_s if its recovery takes longer"
                 ) from error
             return "starting", None, booting_s > state.timings.slow_boot_s
@@ -228,13 +228,13 @@ class ClusterBuilder(SentinelActor):
         return "up", own, False
 
     async def _check_join(self, own: Status) -> None:
-        """Remove the mark of a join that is complete. Raises `NotFormed` if the node is alone."""
+        """Remove the marker of a completed join. Raises `NotFormed` if the node is the only member."""
         state = self._state
         if own.members == frozenset((state.node,)):
-            # It found no peer while it booted and became a cluster of its own, which nobody must come to rely on.
+            # The node found no peer during boot and formed a separate cluster. Stop it before anything relies on it.
             await state.server.kill()
             state.data.clear_joining()
-            raise NotFormed(f"{state.node} did not find the cluster that it was to join; it begins again")
+            raise NotFormed(f"{state.node} did not find the cluster to join; retrying")
         state.data.unmark("joining")
 
     async def _ask_peers(
@@ -254,11 +254,11 @@ class ClusterBuilder(SentinelActor):
         return self._peers
 
     def _is_poll_expensive(self) -> bool:
-        """Return whether the last look at the peers ran a tool: it does for each whose Erlang machine runs."""
+        """Return whether the last peer poll ran a RabbitMQ tool, as it does for each peer with a running Erlang VM."""
         return any(peer.reachability in ("up", "refused") for peer in self._peers)
 
     async def _store(self, peers: tuple[plan.Peer, ...], data: str, server: str) -> plan.StoreView | None:
-        """Return what Redis knows, or None if it is unavailable. A blank node applies for the lease to begin."""
+        """Return the state in Redis, or `None` if it is unavailable. A blank node also requests the bootstrap lease."""
         state, config, store = self._state, self._state.config, self._state.store
         if server != "stopped":
             return plan.StoreView()  # no decision depends on it
@@ -281,7 +281,7 @@ class ClusterBuilder(SentinelActor):
             return None
 
     async def _announce(self, node: str | None) -> None:
-        """Tell the other nodes that ours is blank (`node`: our node), joins another (that node), or has data (None)."""
+        """Announce that the local node is blank (pass its own name), is joining `node`, or has data (pass `None`)."""
         store, key = self._state.store, blank_lease(self._state.node)
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             announced = await store.holder(key)
@@ -294,7 +294,7 @@ class ClusterBuilder(SentinelActor):
                 await store.acquire(key, node, ANNOUNCEMENT_TTL_S)
 
     async def _with_announcement(self, peer: plan.Peer) -> plan.Peer:
-        """Return the peer with what its sentinel has announced."""
+        """Return the peer, updated with its sentinel's announcement."""
         if peer.reachability != "up":
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 announced = await self._state.store.holder(blank_lease(peer.name))
@@ -305,17 +305,19 @@ class ClusterBuilder(SentinelActor):
 
     async def _start(self, *, join: str | None = None) -> None:
         state, server = self._state, self._state.server
-        state.unsettle("its server boots")
+        state.unsettle("the server is booting")
         state.has_started = False
         await server.start(join=join)
         self.ctx.emit(BrokerStarted(at=state.now(), broker=state.node, pid=server.pid or 0, start=server.starts))
         state.notify_changed()
 
     async def _recover(self) -> None:
-        """Make the node a cluster of its own. The lease keeps others from joining meanwhile; without Redis blank nodes
-        wait anyway."""
+        """Recover the node as a single-node cluster.
+
+        A lease keeps other nodes from joining during the recovery. If Redis is unavailable, blank nodes wait anyway.
+        """
         state = self._state
-        state.unsettle("it becomes a cluster of its own")
+        state.unsettle("the node is recovering as a single-node cluster")
         lease: Lease | None = None
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             lease = await state.store.acquire(CLUSTER_RECOVERING, state.node, RECOVER_S)
@@ -327,7 +329,7 @@ class ClusterBuilder(SentinelActor):
                 await state.store.release(lease)
 
     async def _settle(self, missing: tuple[str, ...]) -> bool:
-        """Record that the node runs in its cluster. Return false while a peer does not confirm it yet."""
+        """Record that the node is running in its cluster. Return false if no peer has confirmed that yet."""
         state, own = self._state, self._own_status
         if own is None:
             return False
@@ -336,24 +338,24 @@ class ClusterBuilder(SentinelActor):
             return False
         state.settle(own)
         if not known:
-            await self._announce(None)  # it has data now, and nobody must go on taking it for blank
+            await self._announce(None)  # The node has data now, so its peers must stop treating it as blank.
             members = tuple(sorted(own.members))
             self.ctx.emit(ClusterSettled(at=state.now(), broker=state.node, members=members, missing=missing))
             state.notify_changed()
         number = state.data.incarnation()
         if later := await self._incarnations.save_to_redis():
             self.ctx.emit(StaleData(at=state.now(), broker=state.node, own=number, known=later))
-        await self._incarnations.save_to_cluster()  # before a queue comes to rely on this node
-        if state.data.marked("growing"):  # after a failure it is repeated at the next look
+        await self._incarnations.save_to_cluster()  # This must happen before any queue relies on this node.
+        if state.data.marked("growing"):  # If this step fails, the next poll repeats it.
             [vhost] = state.definitions(False)["vhosts"]
             await state.ctl.grow(vhost["name"])
             state.data.unmark("growing")
         return True
 
     async def _a_peer_agrees(self, own: Status) -> bool:
-        """Return whether a running peer reports the same members; true if there is none.
+        """Return whether a running peer reports the same members, or true if no peer is running.
 
-        They differ for a moment while a member comes or goes. Raises `NotFormed` if they differ for longer.
+        The lists differ briefly while a member joins or leaves. Raises `NotFormed` if the difference persists.
         """
         state = self._state
         peer = min(own.running - {state.node}, default=None)
@@ -365,13 +367,13 @@ class ClusterBuilder(SentinelActor):
             if theirs is None or state.node not in theirs.running or theirs.members != own.members:
                 self._disagreements += 1
                 if self._disagreements > MAX_DISAGREEMENTS:
-                    raise NotFormed(f"{state.node} says that it runs in the cluster of {peer}, which does not say so")
+                    raise NotFormed(f"{state.node} reports being in the cluster of {peer}, which does not confirm it")
                 return False
         self._disagreements = 0
         return True
 
     def _wait(self, reason: str, on: plan.On) -> float:
-        """Return the seconds to rest. Raises `NotFormed` after the longest wait, so that the reason is reported."""
+        """Return the seconds to sleep. Raises `NotFormed` when the wait times out, so that the reason is reported."""
         state = self._state
         if self._own_status is not None:  # the node runs, but its cluster has no majority
             known = state.is_known(self._own_status)
@@ -380,7 +382,7 @@ class ClusterBuilder(SentinelActor):
                 state.notify_changed()
             return state.timings.peer_poll_s
         if state.server.running:
-            return self._poll_interval(BOOT_POLL_S)  # `_own` limits the time for which it boots
+            return self._poll_interval(BOOT_POLL_S)  # `_own` enforces the boot timeout.
         state.unsettle(reason)
         now = time.monotonic()
         if self._waiting[0] != on:
@@ -391,7 +393,7 @@ class ClusterBuilder(SentinelActor):
         return state.timings.peer_poll_s if self._is_poll_expensive() else POLL_S
 
     def _emit_action(self, action: plan.Action) -> None:
-        """Report an action once, however often it is planned in a row."""
+        """Emit an event for an action, unless it is the same as the previous action."""
         is_known, self._last_action = action == self._last_action, action
         if is_known or isinstance(action, plan.Ready):
             return

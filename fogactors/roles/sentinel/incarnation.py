@@ -1,12 +1,12 @@
-"""Finds out which of a node's data is its latest, by a number that is stored with the data.
+"""Detect outdated node data by means of an incarnation number that is stored with the data.
 
-Data gets a number when the node begins or joins a cluster with it, larger than any before. Once the node has settled,
-the number is also in Redis and among the cluster's global parameters. If the node is moved back to a host with an older
-volume, it would vote without the messages that it confirmed elsewhere; the smaller number reveals that. Redis may have
-lost its data in the same move, so the running nodes are asked as well.
+When a node bootstraps or joins a cluster, its data gets a number that is larger than any earlier one. Once the node has
+settled, the number is also stored in Redis and in the cluster's global parameters. A node that is moved back to a host
+with an older volume would vote without the messages that it confirmed elsewhere, and the smaller number reveals this.
+Redis may have lost its data in the same move, so the running nodes are queried too.
 
-Numbers have an order, which random names have not: if Redis was restored from a backup, then Redis is behind, and the
-broker's data is good.
+Unlike random IDs, numbers are ordered. If Redis is restored from a backup, its smaller number shows that Redis is
+outdated and that the broker's data is valid.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from fogactors.errors import StoreError, StoreRejected
 from fogactors.roles.sentinel.state import SentinelState
 
 QUERY_TIMEOUT_S: Final = 2.0
-"""Seconds for which a start with data, or the next look at the cluster, may wait for Redis."""
+"""The maximum time in seconds that Redis may delay a cluster poll or the start of a node that has data."""
 
 
 def incarnation_key(node: str) -> str:
-    """Return the key of a set whose largest number counts. The others are about to be removed."""
+    """Return the key of the set of a node's incarnations. Only the largest is valid; the others are removed soon."""
     return f"fog:incarnation:{node}"
 
 
 class Incarnations:
-    """The incarnation numbers of one node's data. They are milliseconds of its clock, but only their order counts."""
+    """The incarnation numbers of one node's data. They are timestamps in milliseconds, but only their order matters."""
 
     def __init__(self, state: SentinelState) -> None:
         self._state = state
@@ -41,21 +41,21 @@ class Incarnations:
         self._in_cluster = 0
 
     async def in_redis(self) -> int:
-        """Return the latest number that Redis knows; 0: none. Raises `StoreUnavailable`."""
+        """Return the latest number in Redis, or 0 if there is none. Raises `StoreUnavailable`."""
         try:
             return max(await self._known(), default=0)
-        except StoreRejected:  # a Redis of an earlier version, whose rules do not allow this key, has no number either
+        except StoreRejected:  # The ACL from an earlier version denies this key, so no number can have been stored.
             return 0
 
     async def latest(self, peers: Iterable[str], port: int) -> int:
-        """Return the latest number that Redis or the first running peer knows; 0: none, or neither answers.
+        """Return the latest number known to Redis or the first running peer, or 0 if neither provides one.
 
-        The peers' port mappers (at `port`) are asked first, so nodes that are down cost no time.
+        The peers' port mappers are queried first, at `port`, so that no time is spent on nodes that are down.
         """
         in_cluster = in_redis = 0
         reached = await probe_peers(peers, port)
         for peer in (name for name, how in reached.items() if how == "up"):
-            with suppress(CtlFailed):  # this one boots as well
+            with suppress(CtlFailed):  # This peer is still booting too.
                 number = (await self._state.ctl.parameters(peer)).get(self._parameter, "")
                 in_cluster = int(number) if number.isdecimal() else 0
                 break
@@ -67,7 +67,7 @@ class Incarnations:
         return max(in_cluster, in_redis)
 
     def next(self, latest: int) -> int:
-        """Return a number larger than all before, even if the clock was set back."""
+        """Return a number larger than all earlier ones, even if the clock was set back."""
         return max(round(self._state.now().timestamp() * 1000), latest + 1, self._state.data.incarnation() + 1)
 
     async def save_to_cluster(self) -> None:
@@ -78,10 +78,10 @@ class Incarnations:
             self._in_cluster = own
 
     async def save_to_redis(self) -> int:
-        """Make our data the latest in Redis, now that the node has settled with it.
+        """Record the local data as the latest in Redis, after the node has settled.
 
-        While Redis is unavailable it does nothing; it is called again at each look. Returns the number of later data
-        of which nobody knew when the node started, or 0. Raises `DataError`.
+        This does nothing while Redis is unavailable, and is called again on each poll. Returns the number of any newer
+        data that was unknown when the node started, or 0. Raises `DataError`.
         """
         data = self._state.data
         with suppress(StoreError, TimeoutError), anyio.fail_after(QUERY_TIMEOUT_S):

@@ -1,7 +1,7 @@
-"""Keeps this node among the members in Redis, and holds the master lease or waits for it.
+"""Keep this node registered as a member in Redis, and hold or wait for the master lease.
 
-The holder removes members whose heartbeat has stopped. Redis may be unavailable for any time: nothing here touches a
-broker.
+The lease holder removes members whose heartbeat has stopped. Redis may be unavailable indefinitely, because nothing in
+this module affects a broker.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 
 STORE_S: Final = 5.0
 RETRY_S: Final = 1.0
-"""Seconds until the next turn while Redis is unavailable: after its recovery the cluster soon has a master again."""
+"""The retry interval in seconds while Redis is unavailable. It is short, so that a master is soon elected again."""
 
 
 class LeaseKeeper(SentinelActor):
-    """Renews the lease three times within its lifetime. `beats_s`: seconds for which a heartbeat lives."""
+    """The actor that renews the lease three times per lease period. `beats_s` is a heartbeat's lifetime in seconds."""
 
     def __init__(self, state: SentinelState, beats_s: float) -> None:
         super().__init__(state)
@@ -30,7 +30,7 @@ class LeaseKeeper(SentinelActor):
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         state = self._state
-        if exit.kind == "stopped" and state.master is not None:  # the next holder need not wait until it expires
+        if exit.kind == "stopped" and state.master is not None:  # Spare the next holder the wait for the expiry.
             with anyio.move_on_after(2.0, shield=True):
                 try:
                     await state.store.release(state.master)
@@ -46,7 +46,7 @@ class LeaseKeeper(SentinelActor):
         except LeaseLost:
             self._drop()
         except (StoreError, TimeoutError) as failure:
-            error = str(failure) or "no answer in time"
+            error = str(failure) or "timed out"
         if bool(error) != self._unavailable:
             self._unavailable = bool(error)
             if error:
@@ -78,9 +78,9 @@ class LeaseKeeper(SentinelActor):
         if state.master is None or not state.server.running:
             return
         if not state.has_started:
-            await state.store.renew(state.master)  # our node begins the cluster, and no other may do so meanwhile
-        # Our node is cut off, or its broker pauses: the lease runs out, and a node with a majority takes it. It is not
-        # released at once, because a cluster that adds a member looks the same for a moment.
+            await state.store.renew(state.master)  # This node is bootstrapping the cluster, so no other node may.
+        # The node is partitioned or its broker is paused. Let the lease expire, so that a node with a majority acquires
+        # it. Do not release it immediately, because a cluster that is adding a member briefly looks the same.
         elif await state.store.holder(CLUSTER_MASTER) != state.node:
             self._drop()
 

@@ -1,8 +1,8 @@
-"""Configures the cluster: virtual host, users, permissions, policies, topology, feature flags.
+"""Configure the cluster's virtual host, users, permissions, policies, topology and feature flags.
 
-The holder of the master lease does it, and every step may be repeated. Users come first, as soon as the cluster is up,
-so that clients can log in. Queues wait until all nodes run, because a queue that is declared while a node is missing
-has no replica there. They are declared again each time that the cluster becomes whole.
+The holder of the master lease runs these steps, and each is idempotent. Users are created as soon as the cluster is up,
+so that clients can log in. Queues are deferred until all nodes are running, because a queue gets no replica on a node
+that is missing when it is declared. They are declared again whenever the last missing node returns.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from fogactors.roles.sentinel.state import SentinelActor, SentinelState, SetupDo
 from fogactors.wire.access import TAG
 
 DEFAULT_USER: Final = "guest"
-"""RabbitMQ's own user, whose password is public."""
+"""RabbitMQ's default user, whose password is public."""
 DEFINITIONS: Final = ".fog-definitions.json"
 LATE_S: Final = 60.0
-"""Seconds for which the queues wait until all nodes run: a node may be missing for a week."""
+"""The maximum time in seconds to wait for all nodes before declaring queues. A node could be missing for a week."""
 
 
 class ClusterSetup(SentinelActor):
-    """Configures the cluster while our node holds the master lease. A new incarnation does all of it again."""
+    """The actor that configures the cluster while this node holds the master lease. A restart repeats every step."""
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
@@ -60,8 +60,10 @@ class ClusterSetup(SentinelActor):
         return float("inf") if self._queues_done else max(0.1, self._since + LATE_S - self.ctx.now())
 
     async def _remove_users(self) -> None:
-        """Remove RabbitMQ's own user, and users that we made and that are no longer in `[users]`: their old passwords
-        would stay valid. If `[users]` is empty, ours are kept."""
+        """Remove RabbitMQ's default user, and users that fogactors created but that are no longer in `[users]`.
+
+        Their old passwords would otherwise stay valid. If `[users]` is empty, users created by fogactors are kept.
+        """
         ours = {user["name"] for user in self._state.definitions(False)["users"]}
         removed: list[str] = []
         for name, tags in sorted((await self._state.ctl.users()).items()):
@@ -71,11 +73,10 @@ class ClusterSetup(SentinelActor):
                 continue
             await self._state.ctl.delete_user(name)
         if removed:
-            self._emit_done(f"users removed that are not in [users]: {', '.join(removed)}")
+            self._emit_done(f"removed users that are not in [users]: {', '.join(removed)}")
 
     async def _import(self, *, queues: bool) -> None:
-        """Import the definitions from a file that only the server's account can read. It contains password hashes, so
-        it is removed afterwards."""
+        """Import the definitions through a private temporary file, because they contain password hashes."""
         file = Path(self._state.config.data_dir) / DEFINITIONS
         try:
             private_file(file, json.dumps(self._state.definitions(queues)))

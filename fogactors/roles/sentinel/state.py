@@ -1,6 +1,6 @@
-"""The state that the actors of a sentinel share, how they wait for its changes, and the events that they emit.
+"""The state shared by a sentinel's actors, helpers that wait for it to change, and the events that the actors emit.
 
-All of it is used on one event loop. In events `broker` is our own node's name at RabbitMQ, such as `rabbit@rabbitmq1`.
+The state is only used from one event loop. In events, `broker` is the local RabbitMQ node, such as `rabbit@rabbitmq1`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ClusterPlanned(_NodeEvent, frozen=True, kw_only=True):
 
 
 class ClusterBlocked(_NodeEvent, frozen=True, kw_only=True):
-    """The node cannot go on until a person changes something."""
+    """The node cannot continue until an operator intervenes."""
 
     reason: str
 
@@ -47,17 +47,17 @@ class ClusterBlocked(_NodeEvent, frozen=True, kw_only=True):
 
 
 class ClusterSettled(_NodeEvent, frozen=True, kw_only=True):
-    """The node runs as a member of its cluster, and a peer confirms it. `missing`: the nodes that are not running."""
+    """The node is running as a cluster member, as confirmed by a peer. `missing` lists the nodes that are down."""
 
     members: tuple[str, ...]
     missing: tuple[str, ...]
 
 
 class StaleData(_NodeEvent, frozen=True, kw_only=True):
-    """The node has settled with data that is older than its latest, because Redis was unavailable when it started.
+    """The node has settled with outdated data, because Redis was unavailable when it started.
 
-    It may have forgotten messages that it confirmed with the later data, so confirmed messages may be lost. `own` and
-    `known` are the incarnations of both. From now on the node's data counts as the latest.
+    Messages that it confirmed with the newer data may be lost. `own` is the incarnation of the local data, and `known`
+    is that of the newer data. From now on, the local data counts as the latest.
     """
 
     own: int
@@ -67,14 +67,14 @@ class StaleData(_NodeEvent, frozen=True, kw_only=True):
 
 
 class BrokerStarted(_NodeEvent, frozen=True, kw_only=True):
-    """The server process was started, for the `start`-th time."""
+    """The server process was started. `start` is the number of starts so far."""
 
     pid: int
     start: int
 
 
 class BrokerExited(_NodeEvent, frozen=True, kw_only=True):
-    """The server ended without a request to stop. `code` is negative for a signal."""
+    """The server exited unexpectedly. `code` is negative if a signal killed it."""
 
     code: int | None
 
@@ -82,13 +82,13 @@ class BrokerExited(_NodeEvent, frozen=True, kw_only=True):
 
 
 class SetupDone(_NodeEvent, frozen=True, kw_only=True):
-    """A part of the cluster's configuration was applied: `step`."""
+    """One step of the cluster's configuration was applied."""
 
     step: str
 
 
 class ShutdownStep(_NodeEvent, frozen=True, kw_only=True):
-    """The outcome of one step of an orderly stop."""
+    """The outcome of one step of a graceful shutdown."""
 
     step: str
     outcome: str = ""
@@ -119,18 +119,18 @@ class StoreRecovered(_NodeEvent, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class SentinelState:
-    """The state of one node's sentinel. It is made once for the process and outlives every actor.
+    """The state of one node's sentinel. It is created once per process and outlives every actor.
 
     Attributes:
-        definitions: Returns what RabbitMQ is to import, without queues or with them.
-        settled: The node runs in its cluster.
-        has_started: The node has settled since the last start of its server.
-        fresh: The node has just begun a cluster, in which there are no users yet.
-        status: What our own node reported last.
-        reason: What the node waits for, for probes.
-        unsent: Changes that are still to be published. Above a thousand the oldest are dropped.
+        definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
+        settled: Whether the node is running in its cluster.
+        has_started: Whether the node has settled since its server was last started.
+        fresh: Whether the node has just bootstrapped a cluster that has no users yet.
+        status: The last status that the local node reported.
+        reason: The reason why the node is not ready, as shown to probes.
+        unsent: Changes that have not been published yet. Only the latest 1,000 are kept.
         changed: Set when `settled`, `status`, `fresh` or `master` may have changed.
-        poll_requested: Set to ask for a look at the cluster before the next is due.
+        poll_requested: Set to request a cluster poll before the next one is due.
     """
 
     config: ClusterConfig
@@ -145,7 +145,7 @@ class SentinelState:
     has_started: bool = False
     fresh: bool = False
     status: Status | None = None
-    reason: str | None = "it has not looked yet"
+    reason: str | None = "the cluster has not been checked yet"
     master: Lease | None = None
     stop_lease: Lease | None = None
     unsent: deque[ClusterChange] = field(default_factory=lambda: deque[ClusterChange](maxlen=1000))
@@ -158,12 +158,12 @@ class SentinelState:
 
     @property
     def is_complete(self) -> bool:
-        """Return whether every configured node runs in our cluster."""
+        """Whether every configured node is running in the local node's cluster."""
         return self.settled and self.status is not None and set(self.config.nodes) <= self.status.running
 
     @property
     def has_majority(self) -> bool:
-        """Return whether our node runs together with a majority of its cluster, as it reports itself."""
+        """Whether the local node reports that a majority of its cluster is running."""
         status = self.status if self.settled else None
         return status is not None and len(status.running) >= majority(len(status.members))
 
@@ -179,7 +179,7 @@ class SentinelState:
         return self.settled and self.status == status
 
     def settle(self, status: Status, reason: str | None = None) -> None:
-        """Record that the node runs in its cluster. If the status was not known, call `notify_changed` afterwards."""
+        """Record that the node is running in its cluster. If the status is new, call `notify_changed` afterwards."""
         self.settled, self.has_started, self.status, self.reason = True, True, status, reason
 
     def unsettle(self, reason: str) -> None:
@@ -204,10 +204,10 @@ async def first_of(*waits: Callable[[], Awaitable[object]], timeout_s: float = f
 
 
 class SentinelActor(Actor[Any]):
-    """An actor that works on the shared state. It may crash at any point, because every step may be repeated.
+    """An actor that works on the shared state. It can safely crash at any point, because every step is idempotent.
 
-    It takes a turn whenever the state changes, and also after the time that its last turn named. Actors that wait for
-    something else override `run`.
+    `_tick` runs whenever the state changes, and after the delay that its previous call returned. Actors that wait for
+    other events override `run`.
     """
 
     def __init__(self, state: SentinelState) -> None:
@@ -215,11 +215,11 @@ class SentinelActor(Actor[Any]):
 
     async def run(self) -> None:
         while not self.ctx.stop_requested:
-            changed = self._state.changed  # taken before the turn, so that a change during it is not missed
+            changed = self._state.changed  # Read this before the tick, so that a change during the tick is not missed.
             rest_s = await self._tick()
             await first_of(self.ctx.wait_stop, changed.wait, timeout_s=rest_s)
         raise StopRequested
 
     async def _tick(self) -> float:
-        """Do what is due. Return the seconds after which the next turn is due, if nothing changes before."""
+        """Do any pending work. Return the seconds until the next tick, which a state change can bring forward."""
         raise NotImplementedError

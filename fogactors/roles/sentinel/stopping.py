@@ -1,4 +1,4 @@
-"""The first and the last child of a sentinel's tree: the keeper stops the server last, the stopper prepares that."""
+"""Graceful shutdown of a node: `Stopper` prepares the server first, and `ServerKeeper` stops it last."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from fogactors.store import CLUSTER_STOPPING
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
-"""Seconds between two tries to get the stop lease, or the queues' answer."""
+"""The retry interval in seconds for acquiring the stop lease and for the quorum check."""
 
 
 class ServerKeeper(SentinelActor):
-    """Reports a server that ends by itself, and stops the server after all other actors.
+    """The actor that reports unexpected server exits, and stops the server after all other actors have stopped.
 
     It never starts the server (the builder does), and its own crash leaves the server running.
     """
@@ -41,7 +41,7 @@ class ServerKeeper(SentinelActor):
         if exit.kind != "stopped":
             return
         in_order = await state.server.stop(stop_timeout_s)
-        outcome = "in order" if in_order else f"killed: it had not ended after {stop_timeout_s:g} s"
+        outcome = "in order" if in_order else f"killed: it had not exited after {stop_timeout_s:g} s"
         self.ctx.emit(ShutdownStep(at=state.now(), broker=state.node, step="server stopped", outcome=outcome))
         if state.stop_lease is not None:
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
@@ -49,9 +49,10 @@ class ServerKeeper(SentinelActor):
 
 
 class Stopper(SentinelActor):
-    """Prepares the stop of the server: waits until no other node stops and no queue needs ours, then drains it.
+    """The actor that prepares the server for shutdown.
 
-    Each step has a deadline, and after it the server stops all the same.
+    It waits until no other node is stopping and no queue needs this node for its majority, and then drains the node.
+    Each step has a deadline, after which the shutdown continues anyway.
     """
 
     async def run(self) -> None:
@@ -64,7 +65,7 @@ class Stopper(SentinelActor):
             return
         deadline = anyio.current_time() + config.stop_wait_s
         self._emit("turn", await self._acquire_stop_lease(deadline))
-        if not state.has_started:  # one that has been up since its start may hold queues, whatever it reports now
+        if not state.has_started:  # A server that has been up may host queues, regardless of its current status.
             return
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._renew)
@@ -73,7 +74,7 @@ class Stopper(SentinelActor):
             tasks.cancel_scope.cancel()
 
     async def _acquire_stop_lease(self, deadline: float) -> str:
-        """Acquire the stop lease, so that nodes which are told to stop at once stop one after the other."""
+        """Acquire the stop lease, so that nodes that are stopped simultaneously shut down one at a time."""
         state, wait_s = self._state, self._state.config.stop_wait_s
         holder: str | None = None
         replied_at = anyio.current_time()
@@ -88,13 +89,13 @@ class Stopper(SentinelActor):
                 replied_at = anyio.current_time()
             except (StoreError, TimeoutError) as error:
                 if anyio.current_time() - replied_at >= outage_s:
-                    return f"Redis could not be asked for {outage_s:g} s, so it goes without: {error}"
+                    return f"Redis was unavailable for {outage_s:g} s; stopping without the lease: {error}"
             await anyio.sleep(POLL_S)
-        return f"not within {wait_s:g} s, {holder} has it; it goes all the same"
+        return f"timed out after {wait_s:g} s while {holder} held the lease; stopping anyway"
 
     @property
     def _lease_s(self) -> float:
-        """Return for how long the lease lives. It must outlast the server's stop, during which nobody renews it."""
+        """The lease duration in seconds. It must outlast the server's shutdown, during which it is not renewed."""
         return self._state.config.stop_timeout_s + 30.0
 
     async def _renew(self) -> None:
@@ -104,8 +105,11 @@ class Stopper(SentinelActor):
             await anyio.sleep(self._lease_s / 3)
 
     async def _quorum_without_us(self, timeout: float) -> None:
-        """Wait until no queue needs our node. The tool waits itself, but fails at once when a queue does not answer,
-        for example while it elects a leader."""
+        """Wait until no queue needs this node for its majority.
+
+        The tool does the waiting, but it must be retried, because it fails immediately if a queue does not respond, for
+        example during a leader election.
+        """
         deadline = anyio.current_time() + timeout
         while True:
             try:
@@ -118,7 +122,7 @@ class Stopper(SentinelActor):
     async def _step(self, name: str, deadline: float, do: Callable[[float], Awaitable[None]]) -> None:
         left_s, outcome = deadline - anyio.current_time(), "done"
         if left_s <= 0:
-            outcome = "no time left for it"
+            outcome = "skipped: no time left"
         else:
             try:
                 await do(left_s)

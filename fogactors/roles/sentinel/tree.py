@@ -1,7 +1,7 @@
-"""`node-sentinel`: forms, joins, heals and watches one RabbitMQ node, whose server it runs.
+"""`node-sentinel` runs and monitors one RabbitMQ node, and forms, joins or repairs its cluster.
 
-Every branch pauses after repeated failures and none escalates, because an error here must not stop a healthy broker.
-The server is no actor: it ends at SIGTERM, when its turn has come, or by itself.
+Every branch pauses after repeated failures instead of escalating, because an error here must not stop a healthy broker.
+The server is not an actor. It runs until it exits by itself, or until its turn to stop comes after a SIGTERM.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ ROLE: Final = "node-sentinel"
 
 
 class BusBranchStarter(SentinelActor):
-    """Adds the branch that needs a connection to the broker, once there is a broker that takes logins."""
+    """The actor that adds the branch that needs a broker connection, once the broker accepts logins."""
 
     def __init__(self, state: SentinelState, branch: SupervisorSpec) -> None:
         super().__init__(state)
@@ -42,20 +42,20 @@ class BusBranchStarter(SentinelActor):
         if not self._state.settled or self._state.fresh:
             return float("inf")
         parent = self.ctx.system.ref(self.ctx.path.rpartition("/")[0])
-        with suppress(SpecError):  # the branch exists already: this actor crashed before it could end
+        with suppress(SpecError):  # The branch already exists if this actor crashed after adding it.
             await parent.ask(StartChild(self.branch), self.branch.start_s)
         raise Stop
 
 
 def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) -> SentinelState:
-    """Return the state of a sentinel that has not looked yet.
+    """Return a sentinel's initial state.
 
-    `inherited` is the environment for RabbitMQ's programs, to which the node's name and the like are added. Raises
-    `ConfigError` if the settings name no cluster with this node.
+    `inherited` is the base environment for RabbitMQ's programs, to which the node's settings are added. Raises
+    `ConfigError` if the configured cluster does not include this node.
     """
     config, definitions = context.cluster, context.definitions
     if config.node not in config.nodes or definitions is None:
-        raise ConfigError("[cluster] nodes must name this node, or node-sentinel has none to look after")
+        raise ConfigError(f"[cluster] nodes must include this node ({config.node}) to run node-sentinel")
     environ = environment(config, inherited)
     return SentinelState(
         config=config,
@@ -70,7 +70,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
 
 
 def tree(context: RoleContext, state: SentinelState | None = None) -> SupervisorSpec:
-    """Return the sentinel's tree. The server's keeper is the first child and stops last, the stopper stops first."""
+    """Return the sentinel's tree. `Stopper` is the last child and stops first; `ServerKeeper` stops last."""
     state = state or state_of(context)
     config, bus = state.config, context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)

@@ -1,7 +1,7 @@
-"""Reports each change of the cluster: missing nodes, alarms, partitions, queues that are about to lose their majority.
+"""Report cluster changes: missing nodes, alarms, partitions, and queues that are about to lose their majority.
 
-It asks the port mappers of the peers, which is cheap, and lets the builder look at once when one of them has changed.
-All else comes from the builder's last look.
+The watcher queries the peers' port mappers, which is cheap, and asks the builder to poll immediately when a reply
+changes. All other information comes from the builder's last poll.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NOTIFY_S: Final = 2.0
 
 
 class Condition(NamedTuple):
-    """A condition of the cluster that holds now."""
+    """A currently active condition of the cluster."""
 
     what: ClusterCondition
     node: str
@@ -40,7 +40,7 @@ class Condition(NamedTuple):
 
 
 def conditions_of(status: Status, nodes: tuple[str, ...], critical: str, own: str) -> frozenset[Condition]:
-    """Return the conditions that follow from the status of node `own`. `critical`: the queues that need this node."""
+    """Return the conditions implied by the status of node `own`. `critical` lists the queues that need this node."""
     conditions = [Condition("node_down", node) for node in sorted({*nodes, *status.members} - status.running)]
     conditions += [Condition("alarm", node, resource) for node, resource in sorted(status.alarms)]
     conditions += [
@@ -54,7 +54,7 @@ def conditions_of(status: Status, nodes: tuple[str, ...], critical: str, own: st
 
 
 class Watcher(SentinelActor):
-    """Asks the peers' port mappers every two seconds, and reports each difference from the turn before."""
+    """The actor that probes the peers every two seconds and reports any change since the previous tick."""
 
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
@@ -79,9 +79,9 @@ class Watcher(SentinelActor):
     async def _compare(self, status: Status) -> None:
         critical = await self._critical(status)
         conditions = conditions_of(status, self._state.config.nodes, critical or "", self._state.node)
-        if critical is None:  # the tool failed, so the last answer remains valid
+        if critical is None:  # The tool failed, so keep the previous result.
             conditions |= {condition for condition in self._conditions if condition.what == "quorum_critical"}
-        # Ends come first: if only the detail of a fact has changed, the last message must say that it still holds.
+        # Announce cleared conditions first. If only a detail has changed, the last message must show it as active.
         for condition in sorted(self._conditions - conditions):
             await self._announce(condition, on=False)
         for condition in sorted(conditions - self._conditions):
@@ -90,10 +90,10 @@ class Watcher(SentinelActor):
         self._ask_at = time.monotonic() + self._state.timings.quorum_retry_s if critical is None else float("inf")
 
     def _status_of_silent(self, reached: Mapping[str, Reachability]) -> Status | None:
-        """Return the status of a server that runs but does not answer; None if it is not known.
+        """Infer the status of a running but unresponsive server. Return `None` if it cannot be inferred.
 
-        With pause_minority a node in a minority stops answering, and one that boots with its data waits for the others.
-        Both are the case only when most other nodes are gone.
+        With `pause_minority`, a node in a minority stops responding, and a node that boots with existing data waits for
+        the others. Both happen only when most of the other nodes are down.
         """
         nodes = self._state.config.nodes
         running = frozenset(node for node, how in reached.items() if how == "up")
@@ -101,9 +101,9 @@ class Watcher(SentinelActor):
         return None if has_majority else Status(members=frozenset(nodes), running=running)
 
     async def _critical(self, status: Status) -> str | None:
-        """Return the queues that need our node for their majority; None if the tool failed.
+        """Return the queues that need this node for their majority, or `None` if the tool failed.
 
-        It is asked only while a node is missing: if all run, no queue lacks one, or a member is just being added.
+        The check runs only while a node is missing. Otherwise a queue can only lack a replica that is being added.
         """
         if set(self._state.config.nodes) <= status.running or len(status.running) < majority(len(status.members)):
             return ""
@@ -139,9 +139,9 @@ class Announcer(SentinelActor):
             try:
                 await self._bus.publish(CLUSTER, "", message, mandatory=False, timeout=NOTIFY_S)
             except QueueFull:
-                pass  # one subscriber's queue is gone with its node; all others have the message
+                pass  # One subscriber's queue went down with its node, but all the others received the message.
             except BusError:
-                break  # try again at the next turn; the link reports a lost connection
+                break  # Retry on the next tick. The link reports a lost connection.
             if unsent and unsent[0] is change:  # the oldest may have been dropped meanwhile
                 unsent.popleft()
         return PROBE_INTERVAL_S

@@ -36,7 +36,7 @@ def _command(effect: Effect) -> Callable[[F], F]:
 
 
 def _options(words: Sequence[bytes], **arities: int) -> dict[str, Sequence[bytes]]:
-    """Return the arguments of each option in `words`. `arities` has the number of arguments of each known option."""
+    """Return the arguments of each option in `words`. `arities` maps each known option to its argument count."""
     found: dict[str, Sequence[bytes]] = {}
     while words:
         name = words[0].decode("latin-1").upper()
@@ -367,7 +367,7 @@ def zremrangebyscore(db: Database, key: bytes, low: bytes, high: bytes) -> int:
     return db.remove("zset", key, zrange(db, key, low, high, b"BYSCORE"))
 
 
-# -- Lists. The field of an item is its big-endian sequence number.
+# -- Lists. Each item is keyed by its big-endian sequence number.
 
 
 @_command("reads")
@@ -401,7 +401,7 @@ def lpop(db: Database, key: bytes) -> bytes | None:
     return value
 
 
-# -- Streams. The field of an entry is its big-endian ID. Unlike in Redis, an empty stream is deleted.
+# -- Streams. Each entry is keyed by its big-endian ID. Unlike in Redis, an empty stream is deleted.
 
 
 def _parse_id(text: bytes, default_sequence: int = 0) -> bytes:

@@ -77,7 +77,7 @@ class Database:
 
     Attributes:
         now: The Unix time of the current request. It does not advance while a script runs.
-        expiries: Unix times by key.
+        expiries: The Unix time at which each key expires.
         writes: The number of changes that were passed to the journal.
     """
 
@@ -173,7 +173,7 @@ class Database:
                 journal.put_chunk(value, None)
 
     def _journal_for(self, key: bytes) -> Journal | None:
-        """Return the journal and count a write, unless changes to this key are not saved."""
+        """Count a write and return the journal, or return `None` if changes to this key are not persisted."""
         if self.journal is None or is_transient(key):
             return None
         self.writes += 1
@@ -192,7 +192,7 @@ class Database:
             journal.put("expiry", key.decode("latin-1"), repr(self._system_time(at)).encode())
 
     def _system_time(self, at: float) -> float:
-        """Convert a time for the next process. `now` ignores a suspend or a change of the system clock."""
+        """Convert a time to the system clock, for use after a restart. `now` ignores suspends and clock changes."""
         return at - self.now + time.time()
 
     def _schedule(self, key: bytes, at: float) -> None:
@@ -212,7 +212,7 @@ class Database:
     # -- Stream entries
 
     def add_chunk(self, key: bytes, chunk: bytes) -> int:
-        """Store the content of a stream entry and return its number. It stays in memory until it is saved."""
+        """Store the content of a stream entry and return its chunk number. The chunk stays in memory until saved."""
         number = self._last_chunk = self._last_chunk + 1
         if journal := self._journal_for(key):
             if journal.last_error:  # Chunks would accumulate in memory while the disk is full.

@@ -31,7 +31,7 @@ class StoreRequest(Struct, array_like=True):
 
 
 class StoreReply(Struct, array_like=True, tag=0):
-    """The reply to each command of a request, or an error. `is_rejected` means that a retry cannot succeed."""
+    """The replies to a request's commands, or an error. `is_rejected` means that a retry cannot succeed."""
 
     id: int
     values: list[Any] = []
@@ -51,7 +51,7 @@ decode_reply: Final = msgpack.Decoder[StoreReply | StoreNotification](StoreReply
 
 
 def to_bytes(command: Iterable[Argument]) -> list[bytes]:
-    """Encode the words of a command as a Redis client does."""
+    """Encode a command's name and arguments as a Redis client would."""
     return [word if isinstance(word, bytes) else str(word).encode() for word in command]
 
 

@@ -114,7 +114,7 @@ class _StoreClientProtocol(asyncio.Protocol):
         request = StoreRequest(next(self._ids), commands, durable, channels)
         data = frame(request)
         if len(data) > MAX_REQUEST_BYTES:
-            raise MessageTooLarge(f"a store request has {len(data)} bytes; the limit is {MAX_REQUEST_BYTES}")
+            raise MessageTooLarge(f"the store request is {len(data)} bytes, over the limit of {MAX_REQUEST_BYTES}")
         return self.send(request.id, data)
 
     def update_subscriptions(self) -> asyncio.Future[StoreReply]:

@@ -50,7 +50,7 @@ async def serve(
 
 
 class _StoreServerProtocol(asyncio.Protocol):
-    """A connection from a client. Until the login, `fogactors.listener` limits its input and its lifetime."""
+    """A client connection. Until the client logs in, `fogactors.listener` limits its input size and lifetime."""
 
     def __init__(
         self, keyspace: Keyspace, password: str, transports: set[asyncio.Transport], on_login: Callable[[], None]

@@ -1,7 +1,8 @@
-"""Convert the store of a data directory from journal version 2, which had one kind of entry per feature, to Redis keys.
+"""Upgrade the store in a data directory from journal version 2 to Redis keys.
 
-The keys are first built in a temporary keyspace. One journal transaction then saves them, deletes the old entries and
-sets the version, so a crash or a full disk leaves the directory readable by the previous version.
+Version 2 had one kind of journal entry per feature. The new keys are first built in a temporary keyspace. A single
+journal transaction then saves them, deletes the old entries and sets the version, so a crash or a full disk leaves the
+directory readable by the previous version.
 """
 
 from __future__ import annotations
@@ -128,7 +129,7 @@ async def _replay(keyspace: Keyspace, store: Store, flow_id: str, change: _FlowC
         case "ended":
             result = decode(bytes(change.result), TaskResult)
             await store.record(result)
-            keyspace.execute("DEL", result_key(result.task_id))  # It has a separate entry unless it has expired.
+            keyspace.execute("DEL", result_key(result.task_id))  # An unexpired result has its own journal entry.
             keyspace.execute("ZREM", f"{flow}:ready", result.task_id.rpartition(".")[2])
         case "confirmed":
             for number in change.numbers:
@@ -154,7 +155,7 @@ def _copy_keys(source: Keyspace, target: Keyspace) -> None:
 
 
 def _index_history(journal: Journal, keyspace: Keyspace) -> None:
-    """Make the saved chunks the entries of the history stream. They can be large, so they stay in the journal."""
+    """Index the saved chunks as entries of the history stream. The chunks can be large, so they stay in the journal."""
     put, total, last = keyspace.database.put, 0, 0
     for number, (last, size) in enumerate(journal.chunk_sizes()):
         put("stream", b"fog:history:log", last.to_bytes(8) + bytes(8), last)

@@ -1,4 +1,4 @@
-"""The handle of a submitted task: wait for its result, follow it, cancel it."""
+"""The handle of a submitted task, which provides access to its result, status and cancellation."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 
 
 POLL_S: Final = 1.0
-"""How often `progress` asks the worker, in seconds."""
+"""The interval at which `progress` polls the worker, in seconds."""
 
 R = TypeVar("R")
 T = TypeVar("T")
 
 
 class TaskClient(Protocol):
-    """The methods that a handle needs of its service, submitter or task queue."""
+    """The interface that a handle requires from its service, submitter or task queue."""
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult: ...
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation: ...
@@ -42,20 +42,27 @@ class TaskClient(Protocol):
 
 
 class Handle(str, Generic[R]):
-    """A submitted task: its id, as text, with methods.
+    """A reference to a submitted task, used to get its result, check its status or cancel it.
 
-    `service.handle(id)` makes one of any id, in any process, for as long as results are kept. While the store cannot be
-    reached, the methods raise `StoreUnavailable` unless they say otherwise.
+    Submitting a task returns its handle::
+
+        handle = await charge.submit("order-7")
+        cents = await handle.result(timeout=30)
+
+    A handle is a `str` subclass whose value is the task ID, so you can store or send it like any other string. Any
+    process can recreate the handle with `service.handle(id)` and read the result until the result expires.
+
+    Unless documented otherwise, the methods raise `StoreUnavailable` when the store is unreachable.
 
     Attributes:
-        name: the task's name; empty where only the id is known.
+        name: The name of the task, or an empty string if the handle was created from an ID.
     """
 
     name: str
     _task: TaskDef[..., R] | None
     _submitter: TaskClient
     _returns: Any = Any
-    """The type of the result, if there is no `_task`."""
+    """The type of the result, used when `_task` is `None`."""
 
     def __new__(cls, id: str, task: TaskDef[..., R] | None, submitter: TaskClient, *, name: str = "") -> Self:  # noqa: A002
         self = super().__new__(cls, id)
@@ -68,28 +75,40 @@ class Handle(str, Generic[R]):
         return f"<Handle {self}>"
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        """Copy and pickle the id alone: the connection stays here."""
+        """Copy or pickle the handle as a plain ID, because its connection cannot be serialized."""
         return str, (self.id,)
 
     @property
     def id(self) -> str:
-        """The id as plain text."""
+        """The task ID as a plain `str`."""
         return str.__str__(self)
 
     def of(self, submitter: TaskClient) -> Handle[R]:
-        """Return a handle of the same task that asks another submitter."""
+        """Create a handle for the same task that uses a different client.
+
+        Args:
+            submitter: The service, submitter or task queue that the new handle uses.
+
+        Returns:
+            The new handle.
+        """
         return Handle(self.id, self._task, submitter, name=self.name)
 
     async def outcome(self, timeout: float) -> TaskResult:
-        """Return how the task ended, as data. A failed task raises nothing here.
+        """Wait for the task to finish and return its result record.
+
+        Unlike `result`, this method does not raise an exception if the task failed, expired or was cancelled.
 
         Args:
-            timeout: seconds.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The result record, which includes the final state and either the encoded return value or the error.
 
         Raises:
-            ResultTimeout: it has not ended in time, or the store cannot be reached.
-            SubmitterClosed: the connection was closed meanwhile.
-            ConfigError: a task queue without a store keeps no results.
+            ResultTimeout: The task did not finish within the timeout, or the store was unreachable.
+            SubmitterClosed: The connection was closed during the wait.
+            ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
         return await self._submitter.wait(self.id, timeout)
 
@@ -98,19 +117,29 @@ class Handle(str, Generic[R]):
     @overload
     async def result(self, timeout: float, *, returns: type[T]) -> T: ...
     async def result(self, timeout: float, *, returns: Any = None) -> Any:
-        """Return what the task returned.
+        """Wait for the task to finish, and return the value that it produced.
+
+        A timeout does not cancel the task, so you can call this method again to keep waiting.
 
         Args:
-            timeout: seconds.
-            returns: the type to decode it as, where the task's own function is not known here.
+            timeout: The maximum time to wait, in seconds.
+            returns: The type to decode the value as. Use it when the task's definition is not available, as with a
+                handle that was created from an ID. Defaults to the task's return annotation, if it is known.
+
+        Returns:
+            The decoded return value of the task.
 
         Raises:
-            TaskFailed: it raised, and its attempts are used up. Carries the remote type, text and traceback.
-            WorkerLost: it took its worker down too often.
-            TaskExpired, TaskCancelled: it was not run to its end.
-            TaskResultError: it succeeded, and its value could not be stored.
-            WireError: the result is of another type.
-            ResultTimeout, SubmitterClosed, ConfigError: as `outcome`.
+            TaskFailed: The task raised an exception and will not be retried. The error includes the type, message and
+                traceback of the original exception.
+            WorkerLost: The task failed permanently because its worker crashed too many times.
+            TaskExpired: The task's deadline passed before it started.
+            TaskCancelled: The task was cancelled.
+            TaskResultError: The task succeeded, but its return value could not be stored.
+            WireError: The value does not match the expected type.
+            ResultTimeout: The task did not finish within the timeout, or the store was unreachable.
+            SubmitterClosed: The connection was closed during the wait.
+            ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
         value = await self._value_of(await self.outcome(timeout))
         if self._task is not None and returns is None:
@@ -119,27 +148,43 @@ class Handle(str, Generic[R]):
             return from_json(value, self._returns if returns is None else returns)
         except BAD_VALUE as error:
             raise WireError(
-                f"task {self.name} {self}: its result is not what was asked for: {reason(error)}"
+                f"task {self.name} {self}: the result does not match the requested type: {reason(error)}"
             ) from error
 
     async def _value_of(self, result: TaskResult) -> Raw:
         return _value(result)
 
     async def status(self) -> TaskStatus:
-        """Return the state and the progress of the task.
+        """Look up the current status of the task.
 
-        If no worker has it, this takes a second: it is then queued, delayed or unknown. A task that a worker has is
-        found even without the store.
+        If the task is unfinished and no worker holds it, the lookup takes about a second. Such a task is queued,
+        delayed or does not exist. A task that a worker holds is found even if the store is unavailable.
+
+        Returns:
+            The task's state and progress.
 
         Raises:
-            BusUnavailable: the workers cannot be asked.
+            BusUnavailable: The workers cannot be reached.
+            StoreUnavailable: No worker holds the task, and the store is unavailable.
         """
         return await self._submitter.where(self.id)
 
     async def progress(self) -> AsyncGenerator[TaskStatus]:
-        """Yield the status now, after each change, and at the end: `async for status in handle.progress()`.
+        """Follow the status of the task until it finishes.
 
-        A task reports its progress with `ctx.progress(0.5, "half way")`. Raises what `status` and `outcome` raise.
+        The status is polled about once a second. A task reports its progress by calling `Context.progress`::
+
+            async for status in handle.progress():
+                print(status.state, status.progress, status.note)
+
+        Yields:
+            The current status, and then the new status each time a change is seen. The last item has the final state.
+
+        Raises:
+            BusUnavailable: The workers cannot be reached.
+            StoreUnavailable: No worker holds the task, and the store is unavailable.
+            SubmitterClosed: The connection was closed during the wait.
+            ConfigError: The task belongs to a task queue that has no store.
         """
         known: object = None
         while True:
@@ -150,33 +195,38 @@ class Handle(str, Generic[R]):
                 yield status
             if status.is_finished:
                 return
-            with suppress(ResultTimeout):  # returns early when the task ends
+            with suppress(ResultTimeout):  # Unlike a sleep, this returns as soon as the task finishes.
                 await self.outcome(POLL_S)
 
     async def cancel(self) -> Cancellation:
-        """Cancel the task, wherever it is. Idempotent.
+        """Cancel the task, whether it is queued, delayed or running.
 
-        When this returns, the task is stored as `cancelled` and will not start any more. If it runs, it is cancelled;
-        a plain function in a thread cannot be stopped, and the answer says so. A task that has ended keeps its result.
+        When this method returns, the task is recorded as `cancelled` and will not start. A running task is stopped,
+        unless it is a synchronous function in a thread. Threads cannot be stopped, which the returned `note` points
+        out. A task that has already finished keeps its result. It is safe to call this method more than once.
+
+        Returns:
+            The outcome of the cancellation, including the task's state and the worker that held it.
 
         Raises:
-            BusUnavailable: the workers could not be told; cancel it again.
+            BusUnavailable: The cancellation is stored, but the workers could not be notified. Call `cancel` again.
+            StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
         """
         return await self._submitter.cancel(self.id, name=self.name)
 
 
 def _value(result: TaskResult) -> Raw:
-    """Return the value of a task that succeeded. Raises an error for every other state."""
+    """Return the value of a successful task, or raise the error that corresponds to the task's state."""
     error = result.error
     text = error.message if error else ""
-    task = f"{result.name} {result.task_id}".lstrip()  # a task that was cancelled by its id has no name
+    task = f"{result.name} {result.task_id}".lstrip()  # A task that was cancelled by ID has no name.
     match result.state:
         case "succeeded" if result.note is not None:
-            raise TaskResultError(f"{task} succeeded, its value could not be stored: {result.note}")
+            raise TaskResultError(f"{task} succeeded, but its value could not be stored: {result.note}")
         case "succeeded":
             return result.value if result.value is not None else Raw(b"null")
         case "worker_lost":
-            raise WorkerLost(f"{task} was given up: {text}")
+            raise WorkerLost(f"{task} failed permanently: {text}")
         case "expired":
             raise TaskExpired(f"{task} expired: {text}")
         case "cancelled":

@@ -1,7 +1,8 @@
-"""Idempotency keys: one key makes one task. The steps are to claim the key, publish the task and confirm the claim.
+"""Idempotency keys, which ensure that repeated submissions with the same key create only one task.
 
-A crash between the steps leaves an unconfirmed claim, and nobody knows whether the task was published. The next submit
-with this key publishes it again with the id of the claim. The task may then run twice, but it has one result.
+The submitter claims the key, publishes the task and then confirms the claim. A crash between these steps leaves an
+unconfirmed claim, and the task may or may not have been published. The next submission with that key therefore
+publishes the task again under the claimed ID. The task may then run twice, but only one result is recorded.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from fogactors.store import Claim, Store
 from fogactors.timings import Timings
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
-"""How long a key belongs to its task by default: a day."""
+"""The default number of seconds for which a key is remembered (one day)."""
 KEY_LIMIT: Final = 200
-"""Characters of a key."""
+"""The maximum length of a key, in characters."""
 POLL_S: Final = 0.05
 
 
@@ -27,11 +28,11 @@ class IdempotencyKeys:
     """The idempotency keys of one submitter.
 
     Args:
-        store: the store that keeps the claims.
-        publish: publishes a task.
-        ttl_s: how long a key belongs to its task, in seconds.
-        scope: separates the keys of submitters with different scopes.
-        timings: internal timeouts and intervals.
+        store: The store that holds the claims.
+        publish: A function that publishes a task.
+        ttl_s: How long a key is remembered, in seconds.
+        scope: The namespace of the keys. Submitters with different scopes do not share keys.
+        timings: Internal timeouts and intervals.
     """
 
     def __init__(
@@ -51,20 +52,20 @@ class IdempotencyKeys:
         self._has_unconfirmed = anyio.Event()
 
     async def publish(self, task: TaskMessage, key: str) -> str:
-        """Publish a task unless its key already has one. Return the id of the key's task.
+        """Publish a task unless one with the same key exists, and return the ID of the task that owns the key.
 
-        A key belongs to one task name: `charge` and `ship` may both use `order-7`.
+        Keys are scoped by task name, so `charge` and `ship` can both use `order-7`.
 
         Raises:
-            TaskDefinitionError: the key is invalid.
-            StoreError: the store cannot be asked; nothing was published.
-            BusError: the task could not be published.
+            TaskDefinitionError: The key is invalid.
+            StoreError: The store request failed. Nothing was published.
+            BusError: The task could not be published.
         """
         if not isinstance(key, str) or not 0 < len(key) <= KEY_LIMIT:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(
-                f"task {task.name}: idempotency_key must be text of 1 to {KEY_LIMIT} characters, not {key!r:.60}"
+                f"task {task.name}: idempotency_key must be a string of 1 to {KEY_LIMIT} characters, not {key!r:.60}"
             )
-        # Neither a name nor a scope contains a blank, so two different ones cannot give the same text.
+        # Names and scopes cannot contain spaces, so different ones never produce the same string.
         scoped = f"{self._scope} {task.name} {key}" if self._scope else f"{task.name} {key}"
         ttl_s = task.unique_s or self._ttl_s
         claim = await self._claim(scoped, task.id, ttl_s)
@@ -76,7 +77,7 @@ class IdempotencyKeys:
             if task.correlation_id == task.id:
                 task.correlation_id = claim.task_id
             task.id = claim.task_id
-            task.hops += 1  # so that the executor checks for a result before it runs the task
+            task.hops += 1  # This makes the executor check for an existing result before it runs the task.
             await self._publish(task)
         await self._confirm(scoped, claim.task_id, ttl_s)
         return claim.task_id
@@ -85,20 +86,20 @@ class IdempotencyKeys:
         try:
             await self._store.confirm(scoped, task_id, ttl_s=ttl_s)
         except StoreError:
-            # Not raised: the task is published, and after an error the caller would submit it again. A refused confirm
-            # is repeated too, because the missing permission may be granted later.
+            # Do not raise, because the task is already published and the caller would submit it again. A rejected
+            # confirmation is also retried, because the missing permission may be granted later.
             self._unconfirmed[scoped] = task_id, ttl_s
             self._has_unconfirmed.set()
 
     async def _is_finished(self, task_id: str) -> bool:
-        """Return whether a task has a result, and so was published before its submitter crashed."""
+        """Return whether a task has a result, which proves that it was published before its submitter crashed."""
         try:
             return await self._store.result(task_id) is not None
-        except WireError:  # there is a result, of a newer version
+        except WireError:  # A result exists, but a newer version wrote it.
             return True
 
     async def retry_confirms(self) -> None:
-        """Confirm claims again that the store did not take. Runs until cancelled."""
+        """Retry failed claim confirmations until cancelled."""
         while True:
             await self._has_unconfirmed.wait()
             for scoped, (task_id, ttl_s) in list(self._unconfirmed.items()):

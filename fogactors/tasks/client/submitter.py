@@ -1,4 +1,4 @@
-"""The client side of tasks: submit them, and wait for their results."""
+"""The client that submits tasks and waits for their results."""
 
 from __future__ import annotations
 
@@ -55,33 +55,40 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 MAX_IN_FLIGHT: Final = 200
-"""How many publishes of `submit_many` wait for their confirm at the same time."""
+"""The maximum number of unconfirmed publishes in `submit_many`."""
 CLOSE_S: Final = 3.0
 """The deadline for closing the reply queue."""
 CLOCK_S: Final = 30.0
-"""How often the store's clock is read."""
+"""The interval between readings of the store's clock, in seconds."""
 CLOCK_WAIT_S: Final = 1.0
-"""The deadline for the first reading, before anything is submitted."""
+"""The timeout in seconds for the first clock reading, which happens before anything is submitted."""
 
 
 class Submitter:
-    """A client that submits tasks and waits for their results: `async with Submitter(bus, store, tiers) as submitter`.
+    """A client that submits tasks and waits for their results.
 
-    Its id is the first part of the id of each task that it submits. From it the store knows whom to notify of a result.
+    Use it as an asynchronous context manager::
+
+        async with Submitter(bus, store, tiers) as submitter:
+            handle = await submitter.submit(shrink, path)
+            thumbnail = await handle.result(timeout=30)
+
+    The ID of each task starts with the ID of its submitter, so the store knows which submitter to notify of the result.
 
     Args:
-        bus: the connection.
-        store: the store.
-        tiers: all tiers.
-        publish_timeout_s: seconds for one publish.
-        max_time_limit_s: the largest time limit that a task may have, in seconds.
-        idempotency_ttl_s: how long an idempotency key belongs to its task, in seconds.
-        result_ttl_s: how long the result of a cancelled task is kept, in seconds.
-        now: returns the time of day; by default that of the store.
-        routes: the queues of the tasks; by default those of the tiers. Their name scopes the idempotency keys.
-        max_body: the largest size of a task in bytes, if it is less than the bus allows.
-        history: whether to write to the history that a task is queued.
-        timings: internal timeouts and intervals, for tests.
+        bus: The broker connection.
+        store: The store client.
+        tiers: All resource tiers.
+        publish_timeout_s: The timeout for each publish, in seconds.
+        max_time_limit_s: The maximum time limit that a task may have, in seconds.
+        idempotency_ttl_s: How long an idempotency key is remembered, in seconds. Defaults to one day.
+        result_ttl_s: How long the result of a cancelled task is kept, in seconds.
+        now: A function that returns the current time. Defaults to the store's clock.
+        routes: The queues to submit to. Defaults to the tier queues. The name of the routes is also the namespace for
+            idempotency keys.
+        max_body: The maximum size of an encoded task, in bytes. Use it to set a lower limit than that of the bus.
+        history: Whether to add a `queued` record to the task history for each submission. Defaults to `False`.
+        timings: Internal timeouts and intervals, which tests can override.
     """
 
     def __init__(
@@ -117,12 +124,12 @@ class Submitter:
         self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
         self._ids = (f"{self.id}-{number:x}" for number in itertools.count(1))
         self._waiting: dict[str, dict[asyncio.Event, anyio.CancelScope]] = {}
-        """The waits for each task: the event that wakes one, and the scope that cancels it."""
+        """The pending waits by task ID. Each has an event that wakes it and a scope that cancels it."""
         self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
         self._is_closed = False
-        with anyio.move_on_after(CLOCK_WAIT_S), suppress(StoreError):  # `_read_clock` asks an unavailable store again
+        with anyio.move_on_after(CLOCK_WAIT_S), suppress(StoreError):  # `_read_clock` retries if this fails.
             await self._store.read_clock()
         self._group = OwnedTaskGroup("submitter")
         tasks = await self._group.__aenter__()
@@ -146,28 +153,35 @@ class Submitter:
         return await self._group.__aexit__(exc_type, exc, tb)
 
     async def write_history(self) -> None:
-        """Write the records of queued tasks, if the store takes them. Inside of `async with` this is automatic."""
+        """Flush buffered history records to the store, waiting at most one second and ignoring store errors.
+
+        This happens automatically when the submitter is used with `async with`.
+        """
         if self._history is not None:
             await self._history.close()
 
     @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Publish a call of a task, and return its handle when the broker has confirmed it.
+        """Submit a task and wait for the broker to confirm it.
 
-        To set a priority, tier or delay for one call, submit `task.options(...)`. With `options(idempotency_key=...)`
-        only the first submit of a key makes a task. Later ones return its handle, whatever their arguments are.
+        To set a priority, tier or delay for one call, submit `task.options(...)`. With `options(idempotency_key=...)`,
+        only the first submission of a key creates a task. Later submissions return the handle of that task, even if
+        their arguments differ.
 
         Args:
-            task: the task.
-            args: the arguments of its function.
-            kwargs: the same, by name.
+            task: The task to run.
+            *args: Positional arguments for the task function.
+            **kwargs: Keyword arguments for the task function.
+
+        Returns:
+            A handle for getting the task's result, checking its status or cancelling it.
 
         Raises:
-            TaskArgumentError: the arguments do not fit the function.
-            NoTierFits: no tier is large enough.
-            TaskDefinitionError: the time limit is too long.
-            StoreUnavailable: there is an idempotency key, and the store is unavailable. Nothing was published.
-            BusError: what `Bus.publish` raises. Its `unsent` is the message; `resubmit` publishes it with the same id.
+            TaskArgumentError: The arguments do not match the function's signature.
+            NoTierFits: No tier is large enough for the task.
+            TaskDefinitionError: The task's time limit or delay is too long.
+            StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
+            BusError: The publish failed. Pass the error's `unsent` message to `resubmit` to retry with the same ID.
         """
         if not isinstance(task, TaskDef):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(
@@ -177,14 +191,22 @@ class Submitter:
 
     @step_decoder(lambda self, stored, _: [Handle[Any](each, None, self) for each in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
-        """Publish many calls: `await submitter.submit_many(charge.call(order) for order in orders)`.
+        """Submit many calls concurrently and wait for the broker to confirm all of them.
 
-        Return their handles in the same order, when the broker has confirmed all of them. A generator is read only as
-        fast as its calls are published.
+        For example::
+
+            handles = await submitter.submit_many(charge.call(order) for order in orders)
+
+        Args:
+            calls: The calls to submit, created with `task.call(...)`. A generator is consumed only as fast as its calls
+                are published.
+
+        Returns:
+            The handles, in the same order as `calls`.
 
         Raises:
-            PartiallySubmitted: some calls were not submitted. Its `handles` are those of the others, its cause is the
-                first error of `submit` or of the generator.
+            PartiallySubmitted: Some calls were not submitted. The `handles` attribute lists those that were, and
+                `__cause__` is the first error raised by a submission or by the generator.
         """
         handles: dict[int, Handle[R]] = {}
         errors: list[Exception] = []
@@ -204,7 +226,7 @@ class Submitter:
         submitted = [handles[number] for number in sorted(handles)]
         if errors:
             raise PartiallySubmitted(
-                f"{len(submitted)} tasks were submitted, then: {errors[0]}", submitted
+                f"{len(submitted)} tasks were submitted before an error occurred: {errors[0]}", submitted
             ) from errors[0]
         return submitted
 
@@ -225,8 +247,8 @@ class Submitter:
     def _check_name(self, task: TaskDef[..., Any]) -> None:
         if task.name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
             raise TaskDefinitionError(
-                f"task {task.name}: no executor can import what was typed in or piped; put it into a module, "
-                "or give it the name that executors know with @task(name=...)"
+                f"task {task.name}: executors cannot import interactive or piped code; move the task into a module, "
+                "or use @task(name=...) to specify the name under which executors know it"
             )
 
     async def submit_raw(
@@ -240,20 +262,23 @@ class Submitter:
         deadline_s: float | None = None,
         **fields: Any,
     ) -> Handle[Any]:
-        """Submit a task by its name, without importing it.
+        """Submit a task by name, without importing its definition.
 
         Args:
-            name: the task's name.
-            args: its arguments, as a JSON object.
-            tier: its tier; by default the smallest that fits.
-            not_before: the earliest start.
-            delay_s: the same, as seconds from now.
-            deadline_s: seconds from now in which the task must start.
-            fields: other fields of `TaskMessage`. The definition of the task is not known here, so set its priority and
-                retries, too. `task_id` replaces the id that the submitter would choose.
+            name: The name of the task.
+            args: The task's arguments, encoded as a JSON object.
+            tier: The resource tier. Defaults to the smallest tier that is large enough.
+            not_before: The earliest start time.
+            delay_s: The minimum number of seconds before the task starts, as an alternative to `not_before`.
+            deadline_s: The number of seconds within which the task must start.
+            **fields: Other `TaskMessage` fields. The options in the task's definition are not available here, so also
+                specify its priority and retries. Pass `task_id` to override the generated ID.
+
+        Returns:
+            The handle of the task.
 
         Raises:
-            FogError: what `submit` raises, except for errors that need the task's definition.
+            FogError: Any error that `submit` raises, except those that require the task's definition.
         """
         id_ = fields.pop("task_id", None) or next(self._ids)
         times = self._times(not_before, delay_s, deadline_s)
@@ -269,20 +294,40 @@ class Submitter:
         return task
 
     def queue_for(self, priority: Priority, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
-        """Return the queue of a task with these needs. Raises `NoTierFits`."""
+        """Select the queue for a task with the given priority and resource requirements.
+
+        Args:
+            priority: `high`, `normal` or `low`.
+            tier: The resource tier, or `None` for the smallest tier that is large enough.
+            cpu: The number of CPU cores that the task needs, if specified.
+            memory_mb: The memory that the task needs in MiB, if specified.
+
+        Returns:
+            The name of the queue.
+
+        Raises:
+            NoTierFits: The tier does not exist, or no tier is large enough.
+        """
         return self._route(priority, self._select_tier(tier, cpu, memory_mb)).queue
 
     @property
     def flows(self) -> FlowStore:
-        """The flows in the store."""
+        """The part of the store that holds flows."""
         return self._store.flows
 
     def submission(self, flow: Flow[R]) -> Submission[R]:
-        """Return the submission of a flow, which has not begun."""
+        """Prepare a flow for submission, without storing or publishing anything.
+
+        Args:
+            flow: The flow to submit.
+
+        Returns:
+            An object whose `run` method submits the flow.
+        """
         return Submission(flow, next(self._ids), self._step_message, self._advancer)
 
     def _step_message(self, task: TaskDef[..., Any], args: Raw, id_: str) -> TaskMessage:
-        """Return the message of a step, for `Advancer` to publish when its turn comes. Any thread may call this."""
+        """Build a step's message, which `Advancer` publishes when the step is ready. This method is thread-safe."""
         self._check_name(task)
         settings, now = task.settings, self._now()
         message = TaskMessage(
@@ -298,50 +343,84 @@ class Submitter:
         return self._prepare(message)
 
     async def resubmit(self, unsent: Message) -> Handle[Any]:
-        """Publish the `unsent` message of a `BusError` again.
+        """Retry a submission that failed with a `BusError`.
 
-        The task keeps its id. If the first publish did arrive, it may run twice, but it has one result. Raises what
-        `submit` raises.
+        The task keeps its ID. If the first publish did reach the broker, the task may run twice, but only one result
+        is recorded.
+
+        Args:
+            unsent: The `unsent` attribute of the error.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            FogError: The submission failed again. See `submit` for the possible errors.
         """
         task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._now())
-        task.hops += 1  # so that the executor checks for a result before it runs the task
+        task.hops += 1  # This makes the executor check for an existing result before it runs the task.
         return Handle(await self._send(task), None, self, name=task.name)
 
     def handle(self, task_id: str) -> Handle[Any]:
-        """Return a handle of a task that was submitted elsewhere or earlier."""
+        """Get a handle for a task that was submitted earlier, possibly by another process.
+
+        Args:
+            task_id: The ID of the task.
+
+        Returns:
+            A handle for the ID. This method does not check that the task exists.
+        """
         return Handle(task_id, None, self)
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        """Cancel a task, as `Handle.cancel` does. `name`: the task's name, for its result.
+        """Cancel a task by ID. See `Handle.cancel` for details.
+
+        Args:
+            task_id: The ID of the task.
+            name: The task name to record in the result.
+
+        Returns:
+            The outcome of the cancellation.
 
         Raises:
-            StoreUnavailable: the cancellation could not be stored. The executors were told if possible.
-            BusUnavailable: the cancellation is stored, but the executors could not be told.
+            StoreUnavailable: The cancellation could not be stored. The executors were still notified, if possible.
+            BusUnavailable: The cancellation is stored, but the executors could not be notified.
         """
         return await self._tracker.cancel(task_id, name=name)
 
     async def where(self, task_id: str) -> TaskStatus:
-        """Return the state of a task, as `Handle.status` does.
+        """Look up the status of a task by ID. See `Handle.status` for details.
+
+        Args:
+            task_id: The ID of the task.
+
+        Returns:
+            The task's current state and progress.
 
         Raises:
-            StoreUnavailable: no executor has the task, and the store is unavailable.
-            BusUnavailable: there is no result, and the executors cannot be asked.
+            StoreUnavailable: No executor holds the task, and the store is unavailable.
+            BusUnavailable: The task has no stored result, and the executors cannot be reached.
         """
         return await self._tracker.where(task_id)
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult:
-        """Wait for the result of a task. Called in a task, it releases that task's share of its executor meanwhile.
+        """Wait for a task to finish.
+
+        If the caller is itself a task, it releases its slot in the executor during the wait.
 
         Args:
-            task_id: the task.
-            timeout: seconds.
+            task_id: The ID of the task.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The task's result record, whether or not the task succeeded.
 
         Raises:
-            ResultTimeout: there was no result in time.
-            SubmitterClosed: this submitter was closed.
-            TaskError: this is a worker process, which cannot wait for tasks.
+            ResultTimeout: No result was available within the timeout.
+            SubmitterClosed: The submitter was closed.
+            TaskError: The caller is a worker process, which cannot wait for tasks.
         """
         return await waiting(lambda: self._wait(task_id, timeout))
 
@@ -356,7 +435,7 @@ class Submitter:
                         result = await self._store.result(task_id)
                         unavailable = ""
                     except StoreError as error:
-                        result, unavailable = None, f"; the store is away: {error}"
+                        result, unavailable = None, f"; the store is unavailable: {error}"
                     except WireError as error:
                         result, unavailable = None, f"; its record cannot be read: {error}"
                     if result is not None:
@@ -365,16 +444,16 @@ class Submitter:
                         await event.wait()
                     event.clear()  # The notification may arrive before a replica of the store has the result.
             if self._is_closed:
-                text = "was closed; the task goes on, so ask for it by its id from one that is open"
-                raise SubmitterClosed(f"no result of {task_id}: what waited for it {text}")
-            raise ResultTimeout(f"no result of {task_id} within {timeout:g} s; it may still run{unavailable}")
+                text = "the task is unaffected, so use an open client to look it up by its ID"
+                raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
+            raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; it may still run{unavailable}")
         finally:
             del waits[event]
             if not waits:
                 del self._waiting[task_id]
 
     def _times(self, not_before: datetime | None, delay_s: float | None, deadline_s: float | None) -> dict[str, Any]:
-        """Return the fields of `TaskMessage` for its creation, its earliest start and its deadline."""
+        """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
         now, is_shared = self._now(), self._store.clock.is_shared
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
@@ -387,11 +466,11 @@ class Submitter:
         return times
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
-        """Publish a task and return its id, which is an older one if its idempotency key already has a task."""
+        """Publish a task and return its ID, or the ID of the existing task that has the same idempotency key."""
         self._prepare(task)
         if task.idempotency_key is not None:
             return await self._keys.publish(task, task.idempotency_key)
-        # Without a clock in common with the workers, the broker enforces the deadline.
+        # If this client does not share a clock with the workers, let the broker enforce the deadline.
         await self._publish(task, deadline_s if task.deadline is None and not task.wait_s else None)
         return task.id
 
@@ -400,7 +479,7 @@ class Submitter:
         level = task.level if self._routes.levels else None
         rest_s = task.wait_s or 0.0
         if rest_s >= RETRY_STEPS_S[0]:
-            # Without an AMQP priority: a queue only expires the message at its head, and priorities change the order.
+            # Omit the AMQP priority. A queue only expires the message at its head, and priorities would reorder it.
             exchange, key, level = (
                 retry_exchange(step_for(rest_s, RETRY_STEPS_S)),
                 self._routes.retry_routing_key(queue),
@@ -412,14 +491,14 @@ class Submitter:
             )
             size = len(message.body)
             if self._max_body is not None and size > self._max_body:
-                text = f"task {task.name} has {size} bytes, more than {self._max_body}"
+                text = f"task {task.name} has {size} bytes, more than {self._max_body} (max_body)"
                 raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
             await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
         if self._history is not None:
             self._history.add(task, queue, "queued", task.created)
 
     async def _read_clock(self) -> None:
-        """Read the store's clock regularly. Processes with roles do so at each heartbeat, but a client has none."""
+        """Read the store's clock periodically. Roles do this on each heartbeat, but clients have no heartbeat."""
         wait_s = CLOCK_S if self._store.clock.is_shared else self._timings.retry_s
         while True:
             await anyio.sleep(wait_s)
@@ -437,7 +516,7 @@ class Submitter:
                         for event in (event for id_ in task_ids.split(" ") for event in self._waiting.get(id_, ())):
                             event.set()
             except StoreError:
-                pass  # unavailable, or without permission: the handles poll
+                pass  # The store is unavailable or denied permission. Handles fall back to polling.
             await anyio.sleep(self._timings.retry_s)
 
 
@@ -449,7 +528,7 @@ def _correlate(task: TaskMessage) -> TaskMessage:
 
 
 def _until(not_before: datetime, now: datetime) -> float:
-    """Return the seconds until a task may start. Raises `TaskDefinitionError` for more than a year."""
+    """Return the seconds until a task may start. Raises `TaskDefinitionError` if that is more than a year."""
     rest_s = (not_before - now).total_seconds()
     if (problem := delay_error(rest_s)) is not None:
         raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")

@@ -1,7 +1,7 @@
-"""The status and the cancellation of tasks.
+"""Task status lookup and cancellation.
 
-The store knows the result of a task that has ended. Otherwise only the executor that holds the task knows its state, so
-all executors are asked. A task that none of them holds is in a queue, in a delay queue, or does not exist.
+The store holds the results of finished tasks. The state of an unfinished task is known only to the executor that holds
+it, so all executors are queried. A task that no executor holds is queued, is delayed or does not exist.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.times import utc_now
 
-THREAD: Final = "it runs in a thread, which cannot be stopped: it may still run (with process=True it could be killed)"
+THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
 
 
 class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """The effect of a cancellation.
+    """The outcome of a request to cancel a task.
 
     Attributes:
-        state: the state of the task now. It is not `cancelled` if the task had ended before.
-        found: whether a worker had the task. `not held` means queued, delayed or unknown.
-        worker: the worker that had it, as `node/tier`.
-        note: a remark, such as that a thread runs on.
+        task_id: The ID of the task.
+        state: The task's state after the request. This is `cancelled` unless the task had already finished.
+        found: `running` or `waiting` if a worker held the task. `not held` means that the task was queued, delayed,
+            already finished or unknown.
+        worker: The worker that held the task, as `node/tier`, or `None`.
+        note: A human-readable explanation, such as a warning that the task's thread is still running.
     """
 
     task_id: str
@@ -46,12 +48,15 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     """The status of a task.
 
     Attributes:
-        state: its state; `waiting` means that a worker has it and has not started it.
-        worker: the worker that has it or had it last, as `node/tier`.
-        attempts: how often it was started.
-        since: when it came into this state.
-        progress: the last progress that it reported, from 0 to 1.
-        note: the same in words.
+        task_id: The ID of the task.
+        state: `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`, `cancelled`,
+            `expired` or `worker_lost`. `waiting` means that a worker has received the task but has not started it.
+        name: The name of the task, or an empty string if it is not known.
+        worker: The worker that holds or last held the task, as `node/tier`, or `None`.
+        attempts: The number of attempts so far.
+        since: When the task entered this state, in UTC, or `None` if that is not known.
+        progress: The most recent progress that the task reported, from 0 to 1, or `None`.
+        note: The description that the task reported with its progress.
     """
 
     task_id: str
@@ -65,21 +70,21 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
 
     @property
     def is_finished(self) -> bool:
-        """Whether the task has a final state."""
+        """Whether the task has reached a final state."""
         return self.state in get_args(TaskState)
 
     has_ended = is_finished  # The former name.
 
 
 class Tracker:
-    """A client that finds and cancels tasks of any submitter.
+    """A client that looks up and cancels tasks, regardless of which submitter created them.
 
     Args:
-        bus: the connection.
-        store: the store.
-        result_ttl_s: how long the result of a cancelled task is kept, in seconds.
-        now: returns the time of day.
-        open_bus: awaited before each command, for a bus that is connected on demand.
+        bus: The broker connection.
+        store: The store client.
+        result_ttl_s: How long the result of a cancelled task is kept, in seconds.
+        now: A function that returns the current time.
+        open_bus: A function that is awaited before each command, for a bus that connects on demand.
     """
 
     def __init__(
@@ -104,28 +109,28 @@ class Tracker:
         """Cancel a task, as `Handle.cancel` does.
 
         Args:
-            task_id: the task.
-            name: its name, for its result.
-            wait_s: how long to wait for the executor that has it, in seconds.
+            task_id: The ID of the task.
+            name: The task name to record in the result.
+            wait_s: How long to wait for a reply from the executor that holds the task, in seconds.
 
         Raises:
-            StoreError: the cancellation could not be stored. The executors were told if possible.
-            BusError: the cancellation is stored, but the executors could not be told.
+            StoreError: The cancellation could not be stored. The executors were still notified, if possible.
+            BusError: The cancellation is stored, but the executors could not be notified.
         """
         is_flow = task_id.endswith(FLOW)
-        wait_s = 0.0 if is_flow else wait_s  # no executor holds a flow
+        wait_s = 0.0 if is_flow else wait_s  # Executors hold a flow's steps, but never the flow itself.
         try:
             record = await self._record(task_id, name)
         except StoreError as unavailable:
             try:
                 notified = _status_of(await self._ask("cancel", task_id, wait_s))
             except BusError as error:
-                notified = f"the executors could not be told either ({error})"
-            # The same type, so that callers can still tell unavailable from refused.
+                notified = f"the executors could not be notified either ({error})"
+            # Keep the exception type, so that callers can distinguish an outage from a rejected request.
             text = f"{task_id} is not recorded as cancelled: {unavailable}; {notified}; cancel it again"
             raise type(unavailable)(text) from unavailable
         if record.state != "cancelled":
-            outcome = "been given up" if record.state == "worker_lost" else record.state
+            outcome = "failed permanently" if record.state == "worker_lost" else record.state
             return Cancellation(
                 task_id=task_id,
                 state=record.state,
@@ -137,15 +142,15 @@ class Tracker:
             held = await self._ask("cancel", task_id, wait_s)
         except BusError as error:
             raise type(error)(
-                f"{task_id} is recorded as cancelled, but the executors could not be told: {error}; "
-                "one that runs it goes on until it connects again, so cancel it again",
+                f"{task_id} is recorded as cancelled, but the executors could not be notified: {error}; "
+                "an executor that is running it will continue until it reconnects, so cancel it again",
                 unsent=error.unsent,
             ) from error
         if is_flow:
             note = "its running steps are cancelled, and the others will not run"
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         if held is None:
-            note = "no executor has it: it is queued or delayed and will not run, or there is no task with this id"
+            note = "no executor has it: it is queued or delayed and will not run, or there is no task with this ID"
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
         return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
@@ -154,12 +159,12 @@ class Tracker:
         """Return the status of a task.
 
         Args:
-            task_id: the task.
-            wait_s: how long to wait for an executor that has it, in seconds.
+            task_id: The ID of the task.
+            wait_s: How long to wait for a reply from the executor that holds the task, in seconds.
 
         Raises:
-            StoreError: no executor has the task, and its result cannot be read.
-            BusError: there is no result, and the executors cannot be asked.
+            StoreError: No executor holds the task, and its result cannot be read.
+            BusError: The task has no stored result, and the executors cannot be reached.
         """
         record, unreadable = None, None
         try:
@@ -180,7 +185,7 @@ class Tracker:
                     name=flow.head.name,
                     since=flow.head.created,
                     progress=flow.finished / flow.steps,
-                    note=f"{flow.finished} of {flow.steps} steps have ended",
+                    note=f"{flow.finished} of {flow.steps} steps have finished",
                 )
         except (StoreError, WireError) as error:
             unreadable = error
@@ -202,9 +207,9 @@ class Tracker:
         return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
 
     async def _record(self, task_id: str, name: str) -> TaskResult:
-        """Store a task as cancelled, and return the result that it has now.
+        """Record a task as cancelled unless it has already finished, and return its current result.
 
-        The generation comes from the dead letter, because the earlier result may have expired while a replay waits.
+        The generation is read from the dead letter, because the earlier result may expire while a replay is pending.
         """
         dead_letter = await self._store.dlq.get(task_id)
         generation = dead_letter.latest_generation if dead_letter is not None else 0
@@ -227,7 +232,7 @@ class Tracker:
 
 
 def _held(reply: ControlReply) -> HeldTaskStatus | None:
-    """Return the task in an executor's answer; `None` if it has none, or answers in the format of another version."""
+    """Return the task status in an executor's reply, or `None` if it is absent or in another version's format."""
     try:
         found: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -237,5 +242,5 @@ def _held(reply: ControlReply) -> HeldTaskStatus | None:
 
 def _status_of(held: HeldTaskStatus | None) -> str:
     if held is None:
-        return "the executors were told, and none has it"
-    return f"{held.worker} had it {held.state} and was told"
+        return "the executors were notified, and none has it"
+    return f"it was {held.state} on {held.worker}, which was notified"

@@ -322,7 +322,7 @@ class TierExecutor(Actor[Any]):
     def _intake_block_reason(self) -> str | None:
         """The reason why the executor accepts no tasks; `None` while it accepts them."""
         if self._suspect is not None:
-            return "another task is to be run alone"
+            return "another task must run alone"
         return "draining" if self._draining else "paused" if self._pause_state.paused else None
 
     def _requeue_reason(self, held: HeldTask) -> str | None:
@@ -599,7 +599,7 @@ class TierExecutor(Actor[Any]):
     def _requeue_overdue(self) -> None:
         """Hand back tasks that have waited so long that the broker might redeliver them while they run."""
         now = self.ctx.now()
-        reason = "it waited too long to be run within the broker's patience"
+        reason = "it would exceed the broker's consumer timeout"
         self._requeue_all(reason, lambda held: now - held.since > self._config.max_wait_s(held.limit_s))
 
     def _adjust_prefetch(self) -> None:
@@ -615,7 +615,7 @@ class TierExecutor(Actor[Any]):
             self._replace(subscription)
         max_count = max(self._tier.slots + config.look_ahead, int(self._throughput)) + self._queue.limited
         for held in self._queue.pull_beyond(max_count):
-            self._jobs.start(self._settle(held, NotRun("it would wait here for more than a second")))
+            self._jobs.start(self._settle(held, NotRun("it would wait more than a second in this worker")))
 
     async def _reopen(self, subscription: QueueSubscription) -> None:
         """Subscribe again after the broker cancelled a consumer."""
@@ -699,8 +699,8 @@ class TierExecutor(Actor[Any]):
 
     def _on_permit_lost(self, held: HeldTask) -> None:
         # As a crash, which is counted: a task that blocks the loop loses its permit each time, and would run for ever.
-        self._stop_attempt(held, Crashed("it lost its permit"))
-        self._requeue_all("it lost its permit", lambda each: each is held)  # a suspect waits with its permit
+        self._stop_attempt(held, Crashed("its permit expired"))
+        self._requeue_all("its permit expired", lambda each: each is held)  # a suspect waits with its permit
 
     def _release_unstarted(self, held: HeldTask) -> None:
         self._queue.release(held)
@@ -756,7 +756,7 @@ class TierExecutor(Actor[Any]):
 
     async def _requeue_others(self, suspect: HeldTask) -> None:
         await self._intake.cancel_all()
-        self._requeue_all("another task is to be run alone", lambda held: held is not suspect)
+        self._requeue_all("another task must run alone", lambda held: held is not suspect)
 
     def _on_task_released(self, held: HeldTask) -> None:
         """Resume consuming once the isolated task is settled or suspended."""
@@ -821,7 +821,7 @@ class TierExecutor(Actor[Any]):
         elif helping and not wanted:
             await self._intake.cancel_helping()
             # In the background: a publish may wait for its connection, and a stop must not wait for the publish.
-            self._requeue_all("the helper has no room", self._queue.is_helped)
+            self._requeue_all("the helper from a larger tier has no free slot", self._queue.is_helped)
 
     # -- draining
 
@@ -857,7 +857,7 @@ class TierExecutor(Actor[Any]):
         self._requeue_all("draining")
         await self._jobs.wait_idle(self._config.drain_s)
         for held in self._queue.running:
-            self._stop_attempt(held, NotRun("it did not finish within the drain"))
+            self._stop_attempt(held, NotRun("it did not finish before the drain timeout"))
         await self._jobs.wait_idle(KILL_S)
 
 

@@ -120,7 +120,7 @@ class Admission:
                         task, UNKNOWN_TASK, delivery, subscription, source, _NOTHING, since, self._time_limit_s
                     )
                 if task.unknown_s:
-                    raise UnknownTask(f"no executor knew it for {duration(task.unknown_s)}; {error}") from None
+                    raise UnknownTask(f"unknown to all executors for {duration(task.unknown_s)}; {error}") from None
                 raise
             limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
             if (detail := time_limit_error(limit_s, self._longest_s)) is not None:
@@ -146,7 +146,7 @@ class Admission:
         size = len(delivery.body)
         if size > self._max_body + GROWTH_BYTES:
             # Other clients may publish larger messages. They could be run, but not retried or kept as a dead letter.
-            text = f"the body has {size} bytes, more than {self._max_body}; submit a reference to the data instead"
+            text = f"the body is {size} bytes, more than {self._max_body} ([bus] max_body_bytes); submit a reference"
             raise MessageTooLarge(text)
         if task.crashes > CRASHES_ALLOWED:
             # The broker counts anew after each publish, so the message carries the earlier crashes.
@@ -211,9 +211,9 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
     """
     if task.deadline is None or now <= task.deadline or task.attempt > 1 or not clock.is_shared:
         return None
-    text = f"its deadline was {task.deadline.isoformat()}, and it had not started by {now.isoformat()}"
+    text = f"the task's deadline was {task.deadline.isoformat()}, but it had not started by {now.isoformat()}"
     if abs(clock.skew_s) >= SKEW_WARNING_S:
-        text = f"{text}, the store's time; {skew_text(clock.skew_s)}"
+        text = f"{text} on the store's clock; {skew_text(clock.skew_s)}"
     return FailedPermanently("expired", error_info(TaskExpired(text)))
 
 
@@ -267,7 +267,7 @@ class UnknownTasks:
             since=at,
             mode=held.definition.mode,
             worker=self._worker,
-            note=f"it does not know this task{detail}, which is offered to all executors again after {delay_s} s",
+            note=f"it does not recognize this task{detail}; the task will be requeued in {delay_s} s",
         )
         self._delayed[held.task.id] = (now + delay_s, where)
 

@@ -190,10 +190,10 @@ class Attempt:
             return Succeeded(_NULL, str(error))
 
     def _bounded(self, done: Succeeded) -> Succeeded:
-        size = len(done.value)
-        if size <= self._inline_bytes:
+        if (size := len(done.value)) <= self._inline_bytes:
             return done
-        return Succeeded(_NULL, f"it has {size} bytes, more than {self._inline_bytes}; store it and return where")
+        limit = f"{self._inline_bytes} ([store] result_inline_bytes)"
+        return Succeeded(_NULL, f"the result is {size} bytes, more than {limit}; return a reference to the data")
 
     def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> Outcome:
         requested_s = error.delay if isinstance(error, Retry) else None
@@ -227,7 +227,7 @@ class Attempt:
             if isinstance(error, Exception):
                 raise
             if isinstance(error, asyncio.CancelledError) and self._limits.is_expired(job):
-                raise TimeLimitExceeded(f"it ran longer than its time limit of {limit_s:g} s") from None
+                raise TimeLimitExceeded(f"the task ran longer than its time limit of {limit_s:g} s") from None
             raise _Raised(error) from error  # sys.exit() in a task must end the task, not the executor
         finally:
             self._limits.remove(job)
@@ -249,10 +249,10 @@ class Attempt:
             still_running = thread.abandon(on_abandoned)
             if not self._limits.is_expired(job):
                 raise
-            text = f"it ran longer than its time limit of {limit_s:g} s"
+            text = f"the task ran longer than its time limit of {limit_s:g} s"
             if still_running:
                 text += (
-                    "; it is a thread and cannot be stopped, so it may still run (with process=True it can be killed)"
+                    "; its thread cannot be stopped, so it may still be running (set process=True to make it killable)"
                 )
             raise TimeLimitExceeded(text) from None
         finally:

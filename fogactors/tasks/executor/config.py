@@ -24,7 +24,7 @@ DRAIN_MARGIN_S: Final = 8.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorConfig:
-    """The configuration of one executor: its keys of `[executor]`, `[tasks]`, `[bus]` and `[store]`.
+    """The configuration of one executor, taken from the `[executor]`, `[tasks]`, `[bus]` and `[store]` settings.
 
     Times are in seconds.
     """
@@ -32,39 +32,39 @@ class ExecutorConfig:
     node: str
     tier: str
     look_ahead: int = 1
-    """Deliveries to hold from each queue beyond those that can run at the same time."""
+    """The number of deliveries to prefetch from each queue, in addition to those that can run concurrently."""
     adaptive_prefetch: bool = True
-    """Whether to hold more of them while tasks are short, see `policy.reserve`."""
+    """Whether to prefetch more deliveries while tasks are short. See `policy.reserve`."""
     guarantee_every: int = 10
-    """A queue with waiting tasks gets at least one start in this many."""
+    """Each queue with waiting tasks is guaranteed at least one out of this many task starts."""
     help_after_s: float = 0.25
-    """Idle time before the executor helps smaller tiers."""
+    """How long the executor must be idle before it takes tasks from smaller tiers."""
     help_grace_s: float = 1.0
-    """Time that a task of a smaller tier may wait here before the executor stops helping."""
+    """How long a task from a smaller tier may wait in this executor before it stops taking tasks from those tiers."""
     drain_s: float = DRAIN_S
-    """Time that running tasks get to finish after a stop."""
+    """How long running tasks have to finish during shutdown."""
     watchdog_s: float = 10.0
-    """Silence after which the broker is asked whether a queue has messages."""
+    """How long to go without a delivery before asking the broker whether a queue has messages."""
     time_limit_s: float = TIME_LIMIT_S
-    """The time limit of tasks that state none."""
+    """The default time limit for tasks that do not specify one."""
     memory_mb: float = math.inf
-    """MiB that the node has for tasks. No task may take more, whatever its tier has."""
+    """The node's memory for tasks, in MiB. No task may use more, regardless of its tier."""
     unknown_for_s: float = UNKNOWN_FOR_S
-    """Time for which a task with an unknown name is offered to other executors before it becomes a dead letter."""
+    """How long a task with an unknown name is offered to other executors before it is dead-lettered."""
     limit_lease_s: float = LEASE_S
-    """Time that a permit under `at_once` lasts without a renewal."""
+    """How long a permit for an `at_once` limit lasts without being renewed."""
     step_ttl_s: float = STEP_TTL_S
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
-    """The largest result that is stored."""
+    """The maximum size of a stored result, in bytes."""
     publish_timeout_s: float = PUBLISH_TIMEOUT_S
     max_body_bytes: int = MAX_BODY
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S
-    """Time that the broker lets a consumer hold an unsettled message."""
+    """How long the broker allows a consumer to hold an unacknowledged message."""
     now: Callable[[], datetime] = utc_now
-    """The time of day. A test may replace it, together with the clock of its submitters."""
+    """A function that returns the current time. A test that replaces it must also replace its submitters' clock."""
     routes: TaskRoutes | None = None
-    """The queues to consume and to republish to; by default those of the tiers."""
+    """The queues to consume from and republish to. Defaults to the tier queues."""
     feed: bool = True
     """Whether results are also published to `results.success` and `results.failed`."""
     history: bool = False
@@ -84,5 +84,5 @@ class ExecutorConfig:
         return self.consumer_timeout_s - SETTLE_MARGIN_S / 2 - limit_s
 
     def prefetch(self, tiers: Tiers) -> int:
-        """Return how many unsettled deliveries the executor holds from each queue of its own tier."""
+        """Return the maximum number of unacknowledged deliveries from each queue of the executor's own tier."""
         return tiers.get(self.tier).slots + self.look_ahead

@@ -63,7 +63,7 @@ class FlowSteps:
                 value = await read_value(partial(self._flows.results, flow_id), task.after)
             return replace(task, args=Raw(to_json(args | {task.parameter: Raw(value)})))
         except StoreError as error:
-            return NotRun(f"the result before it cannot be read: {error}")
+            return NotRun(f"the previous step's result cannot be read: {error}")
         except (TaskResultError, WireError, *BAD_VALUE) as error:
             return FailedPermanently("bad_arguments", error_info(error))
 

@@ -124,7 +124,7 @@ class RunQueue:
         return {held.task.id: self._where(held, worker, at, now) for held in oldest}
 
     def _where(self, held: HeldTask, worker: str, at: datetime, now: float) -> HeldTaskStatus:
-        progress, note = (None, "its limit is reached") if held in self._limited else progress_of(held.task.id)
+        progress, note = (None, "waiting for a limit permit") if held in self._limited else progress_of(held.task.id)
         return HeldTaskStatus(
             state="running" if held in self._running else "waiting",
             name=held.task.name,

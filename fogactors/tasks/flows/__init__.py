@@ -1,5 +1,5 @@
-"""Flows: tasks that run one after the other or side by side, and hand their results on.
+"""Flows: tasks that run in sequence or in parallel and pass their results to later steps.
 
-In the order of a flow's life: `define` (`chain`, `gather`), `typecheck`, `submit`, `advance` (publish the steps
-whose turn it is), `results`, `handle`. The rules are in the store, see `store/flows.py`.
+A flow passes through the modules in this order: `define` (`chain` and `gather`), `typecheck`, `submit`, `advance`
+(which publishes the steps that are ready), `results` and `handle`. The state transitions are in `store/flows.py`.
 """

@@ -1,14 +1,13 @@
-"""Advance a flow: publish the steps whose turn it is, or record its end.
+"""Advance a flow by publishing the steps that are ready, or by recording the flow's outcome.
 
-The submitter does so after it has added steps, and an executor after a step has ended. The reaper does so for each flow
-that is due, which repairs a crash of any of them:
+The submitter advances a flow after adding steps, and an executor advances it after a step finishes. The reaper also
+advances every flow that is due, which recovers from a crash at any of these points:
 
-| crash after | then |
-|---|---|
-| a step's result is recorded | the flow is due |
-| steps are taken | they are taken again after `Timings.flow_lease_s` |
-| steps are published | the same, unless they have ended; the copies have the same ids, and one result each |
-| the flow's result is recorded | the flow is due again after `Timings.flow_lease_s`, and is closed |
+- After a step's result is recorded: the flow is already marked as due.
+- After steps are claimed: they are claimed again after `Timings.flow_lease_s`.
+- After steps are published: they are claimed again in the same way, unless they have finished. The duplicates have the
+  same IDs, so each step still has one result.
+- After the flow's result is recorded: the flow becomes due again after `Timings.flow_lease_s`, and is then closed.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX
 
 WINDOW: Final = 2000
-"""Steps of one flow that are published and have not ended. The others wait in the store, so a large flow does not fill
-its queue, which holds 10,000 tasks."""
+"""The maximum number of published, unfinished steps per flow. The remaining steps wait in the store, so that a large
+flow does not fill its queue, which holds 10,000 tasks."""
 PUBLISH_S: Final = 5.0
 
 GATHERED: Final = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
-"""The note in the result of a flow that ends with a gather. The list may be larger than a result may be."""
+"""The result note of a flow whose last step is a gather. The list itself could exceed the result size limit."""
 _ABANDONED: Final = ErrorInfo(
     type="PartiallySubmitted", message="the submitter stopped before the flow was complete; submit it again"
 )
@@ -48,17 +47,17 @@ _ABANDONED: Final = ErrorInfo(
 
 @dataclass(frozen=True, slots=True)
 class Advancer:
-    """A client that advances flows. Any number of them may work on the same flow.
+    """A client that advances flows. Any number of advancers can work on the same flow concurrently.
 
     Args:
-        bus: publishes steps.
-        store: the store.
-        now: returns the time of day.
-        result_ttl_s: how long a flow and its result are kept after its end, in seconds.
-        worker: its name in log events.
-        emit: takes log events.
-        history: gets records of the steps, and of the flow as their parent.
-        timings: internal timeouts and intervals.
+        bus: The connection on which steps are published.
+        store: The store client.
+        now: A function that returns the current time.
+        result_ttl_s: How long a finished flow and its result are kept, in seconds.
+        worker: The name of this advancer in log events.
+        emit: A function that receives log events.
+        history: The writer for history records. The flow is recorded as the parent of its steps.
+        timings: Internal timeouts and intervals.
     """
 
     bus: Bus
@@ -71,9 +70,9 @@ class Advancer:
     timings: Timings
 
     async def advance(self, flow_id: str) -> int | None:
-        """Do the work that is due in a flow, and return the number of its steps at the broker.
+        """Perform a flow's pending work, and return the number of its steps that are in flight.
 
-        After an error, log it and return `None`: the flow will be due again.
+        If an error occurs, log it and return `None`. The flow will become due again later.
         """
         try:
             if not self.store.clock.is_shared:
@@ -86,7 +85,8 @@ class Advancer:
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)
                 published += len(taken.steps)
-                # There is room for more than a window only if steps have ended, and then their executors go on.
+                # More than one window can be published only if steps have finished. In that case, their executors
+                # continue to advance the flow.
                 if not taken.has_more or published >= WINDOW:
                     return taken.in_flight
         except FogError as error:
@@ -98,7 +98,7 @@ class Advancer:
 
         async def publish(position: int, step: ReadyStep) -> None:
             try:
-                # Each step gets a time of its own, because tasks wait for a limit in the order of their creation.
+                # Give each step a distinct timestamp, because tasks waiting for a permit are ordered by creation time.
                 await self._publish(_task_of(step, now + timedelta(microseconds=position)))
                 published.append(step.number)
             except (BusError, WireError) as error:
@@ -110,14 +110,15 @@ class Advancer:
         if published:
             await self.store.flows.confirm(flow_id, published)
         for number, error in errors.items():
-            if not isinstance(error, (MessageTooLarge, WireError)):  # these two would be raised each time
+            if not isinstance(error, (MessageTooLarge, WireError)):  # These two are permanent, so they fail the step.
                 raise error
             step_id, info = f"{flow_id}.{number}", error_info(error)
             failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)
             await self.store.record(failed, ttl_s=self.result_ttl_s)
 
     async def _publish(self, task: TaskMessage) -> None:
-        # The exchange is not stored with the step: a submitter could then publish with the reaper's permissions.
+        # The exchange is not stored with the step, because that would let a submitter publish to any exchange with the
+        # reaper's permissions.
         queue = task.origin or ""
         exchange, key = (TASK_QUEUES, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
         message = Message(encode(task), type="task", correlation_id=task.correlation_id)
@@ -143,13 +144,13 @@ class Advancer:
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head)
-            # Only the last step's record has the value, because the console hides values by the name of their task.
+            # Only the last step's record includes the value, because the console redacts values by task name.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
         await flows.close(flow_id, self.result_ttl_s)
 
 
 def as_task(head: FlowHead) -> TaskMessage:
-    """Return a flow as the history and a trace show it."""
+    """Represent a flow as a task message, for the history and for traces."""
     return TaskMessage(**asdict(head))
 
 
@@ -168,15 +169,16 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
 
 
 def _task_of(step: ReadyStep, now: datetime) -> TaskMessage:
-    """Return the message of a step. Its delay and its deadline count from now; the executor delays an early task."""
+    """Return a step's message, with its delay and deadline measured from `now`. The executor enforces the delay."""
     task = decode(bytes(step.task), TaskMessage)
     if task.deadline is not None:
         task.deadline += now - task.created
     if task.wait_s:
         task.not_before = now + timedelta(seconds=task.wait_s)
     elif task.after is not None and task.after < START:
-        # Of two copies with different start times only one may begin (see `AttemptStart`), so no gather joins twice.
+        # Give duplicates different start times. Only one of them can then start (see `AttemptStart`), so the step after
+        # a gather does not run twice.
         task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
     task.created = now
-    task.hops = int(step.is_repeat)  # so that the executor checks for a result before it runs a repeat
+    task.hops = int(step.is_repeat)  # This makes the executor check for an existing result before running a duplicate.
     return task

@@ -1,6 +1,6 @@
-"""`chain` and `gather`, and the plan that turns them into the nodes of the store.
+"""The `chain` and `gather` functions, and the plan that converts a flow into nodes for the store.
 
-The two shapes are Celery's chain and chord; `errors="return"` is `return_exceptions` of `asyncio.gather`.
+They correspond to Celery's chain and chord. `errors="return"` corresponds to `return_exceptions` in `asyncio.gather`.
 """
 
 from __future__ import annotations
@@ -21,15 +21,27 @@ from fogactors.tasks.task import PartialCall, TaskCall, TaskDef
 R = TypeVar("R")
 
 MAX_DEPTH: Final = 100
-"""Levels of nesting. The plan and the store follow them by recursion."""
+"""The maximum nesting depth of gathers. The plan and the store both traverse them recursively."""
 
 
 class Flow(Generic[R]):
-    """A `chain` or a `gather` that is not submitted yet. `R` is the type of its result.
+    """A group of tasks that run in sequence or in parallel. Create one with `chain` or `gather`.
+
+    Nothing runs until the flow is submitted::
+
+        flow = chain(fetch.call(url), resize.partial(width=64), upload)
+        handle = await flow.submit()
+        location = await handle.result(timeout=60)
+
+    A flow can also be a step of another flow. The type parameter `R` is the type of the flow's result.
+
+    Args:
+        kind: `chain` or `gather`, which is used in the flow's name.
+        first: The first step of the flow.
 
     Attributes:
-        first: the task of its first step.
-        name: its name in its result and its status.
+        first: The task of the first step.
+        name: The name shown in the flow's result and status, such as `chain(shop.fetch)`.
     """
 
     def __init__(self, kind: str, first: object) -> None:
@@ -42,20 +54,35 @@ class Flow(Generic[R]):
 
     @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.first.service))
     async def submit(self) -> FlowHandle[R]:
-        """Submit the flow to the service of its tasks, and return when the store has all of it.
+        """Submit the flow to the service that its tasks belong to.
+
+        This method returns once the whole flow is in the store, and does not wait for the steps to finish. Large flows
+        are stored in batches, so the first steps may start earlier. If an error occurs after that, the flow fails.
+
+        Returns:
+            A handle for getting the flow's result, checking its status or cancelling it.
 
         Raises:
-            FlowDefinitionError: its steps do not fit together, or are not all of one service.
-            StoreUnavailable: the store cannot be reached.
-            MessageTooLarge: the arguments of a step are too large.
-            Exception: an error of a generator. After any error, a flow that has begun ends as `failed`.
+            FlowDefinitionError: A step's parameters do not match its inputs, or the tasks do not all belong to the
+                same service.
+            StoreUnavailable: The store is unreachable.
+            MessageTooLarge: The encoded message of a step, including its arguments, exceeds 512 KiB.
+            Exception: Any exception that a generator of `gather` members raises is propagated.
         """
         if self.first.service is None:
             raise FlowDefinitionError(f"task {self.first.name} belongs to no service; define it with `@service.task`")
         return await self.first.service.submit(self)
 
     def restore_handle(self, flow_id: str, service: FlowClient) -> FlowHandle[R]:
-        """Return the handle of an earlier submission of this flow, for `Context.step`."""
+        """Rebuild the handle of an earlier submission of this flow. `Context.step` uses this method internally.
+
+        Args:
+            flow_id: The ID of the submitted flow.
+            service: The service to which the flow was submitted.
+
+        Returns:
+            A handle that decodes the result according to this flow's result type.
+        """
         plan = Plan(self, is_trial=True)
         for _ in plan:  # Iterating determines the result type.
             pass
@@ -69,12 +96,12 @@ class _Chain(Flow[R]):
     def __init__(self, kind: str, steps: tuple[object, ...]) -> None:
         super().__init__(kind, steps[0])
         self.steps: list[object] = []
-        for step in map(_checked, steps):  # flat, so that a chain that grows in a loop is not nested
+        for step in map(_checked, steps):  # Flatten nested chains, so that extending one in a loop adds no depth.
             self.steps += step.steps if isinstance(step, _Chain) else [step]
 
 
 class _Gather(Flow[R]):
-    """A gather without its `into`. `known`: the members that can be read without using a generator up."""
+    """A gather without its `into` step. `known` holds the members that can be read without consuming a generator."""
 
     def __init__(self, members: Iterable[object], returns_errors: bool) -> None:
         rest = iter(members)
@@ -83,7 +110,7 @@ class _Gather(Flow[R]):
             raise FlowDefinitionError(_EMPTY)
         super().__init__("gather", first[0])
         self.returns_errors = returns_errors
-        # Any other iterable may hide a generator, as a progress bar does.
+        # An iterable that is not a sequence, such as a progress bar, may wrap a generator.
         self.known, self._rest = (members, None) if isinstance(members, Sequence) else (first, rest)
         self._is_read = False
 
@@ -92,28 +119,34 @@ class _Gather(Flow[R]):
         if self._rest is None:
             return self.known
         if self._is_read:
-            raise FlowDefinitionError(f"the generator of {self.name} is used up; make a new gather, or give it a list")
+            raise FlowDefinitionError(f"the generator of {self.name} is exhausted; create a new gather, or pass a list")
         self._is_read = True
         return itertools.chain(self.known, self._rest)
 
 
-_EMPTY: Final = "cannot gather nothing: there are no members; check for an empty input before you make the flow"
+_EMPTY: Final = "cannot create a gather with no members; check for empty input before you create the flow"
 
 
 def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
-    """Return a flow whose steps run one after the other: `chain(fetch.call(url), resize.partial(width=64), upload)`.
+    """Create a flow that runs its steps in sequence.
 
-    Its result is that of its last step.
+    Each step starts after the previous step succeeds, and can receive that step's result::
+
+        handle = await chain(fetch.call(url), resize.partial(width=64), upload).submit()
 
     Args:
-        steps: a task or a `task.partial(...)` gets the result before it as its first open argument. A `task.call(...)`
-            has all its arguments, and only waits. A flow hands the result before it to its first steps.
+        *steps: The steps to run, in order. A task or a `task.partial(...)` receives the previous result in its first
+            unbound parameter. A `task.call(...)` already has all its arguments, so it ignores the previous result.
+            A nested flow passes the previous result to its own first steps.
+
+    Returns:
+        A flow whose result is the result of the last step.
 
     Raises:
-        FlowDefinitionError: there are no steps, or one is none of these.
+        FlowDefinitionError: There are no steps, or a step is not a task, a call, a partial call or a flow.
     """
     if not steps:
-        raise FlowDefinitionError("cannot chain nothing; give it at least one step")
+        raise FlowDefinitionError("cannot create an empty chain; pass at least one step")
     return _Chain("chain", steps)
 
 
@@ -124,21 +157,30 @@ def gather(members: Iterable[Step[R]], *, errors: Literal["raise"] = "raise") ->
 @overload
 def gather(members: Iterable[Step[R]], *, errors: Literal["return"]) -> Flow[list[Outcome[R]]]: ...
 def gather(members: object, *, into: Step[Any] | None = None, errors: str = "raise") -> Flow[Any]:
-    """Return a flow whose members run side by side: `gather((measure.call(url) for url in urls), into=total)`.
+    """Create a flow that runs its members in parallel and collects their results.
+
+    For example, this measures each URL and then passes the list of sizes to `total`::
+
+        handle = await gather((measure.call(url) for url in urls), into=total).submit()
 
     Args:
-        members: steps, as in `chain`. Of a generator the first is read now, and the others during the submit.
-        into: gets their results in the order of the members, as a list or as `Results`. Without it, the list is the
-            result of the gather.
-        errors: `raise`: a member that fails ends the flow. `return`: each result is an `Outcome`, a value or an error.
+        members: The steps to run, in any form that `chain` accepts. If this is a generator, its first item is read
+            immediately and the rest are read when the flow is submitted.
+        into: An optional step that runs after all members have finished. It receives their results in member order,
+            as a list or as `Results`, depending on its annotation.
+        errors: How to handle a failed member. With `"raise"` (the default), the whole flow fails. With `"return"`,
+            the flow continues, and each result is an `Outcome` that holds either a value or an error.
+
+    Returns:
+        A flow whose result is the result of `into`, or the list of member results if `into` is omitted.
 
     Raises:
-        FlowDefinitionError: there are no members, or an argument is invalid.
+        FlowDefinitionError: There are no members, or an argument is invalid.
     """
     if errors not in ("raise", "return"):
         raise FlowDefinitionError(f"errors must be 'raise' or 'return', not {errors!r}")
     if not isinstance(members, Iterable):
-        raise FlowDefinitionError(f"cannot gather {members!r:.80}; give it a list or a generator of steps")
+        raise FlowDefinitionError(f"cannot gather {members!r:.80}; pass a list or a generator of steps")
     gathered = _Gather[Any](cast("Iterable[object]", members), errors == "return")
     return gathered if into is None else _Chain("gather", (gathered, into))
 
@@ -155,7 +197,7 @@ def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _
 
 
 class Planned(NamedTuple):
-    """A node without its message. A step has a `call`, and perhaps a `parameter` for the result before it."""
+    """A node without its message. A step has a `call`, and may have a `parameter` for the previous result."""
 
     node: FlowNode
     call: TaskCall[Any] | PartialCall[Any] | None = None
@@ -163,24 +205,26 @@ class Planned(NamedTuple):
 
 
 class _Output(NamedTuple):
-    """The node that ends a part of a flow, and the types of its result, each with the name of a step that gives it."""
+    """The last node of a part of a flow. `types` maps each possible result type to a step that returns it."""
 
     node: int
     types: dict[Any, str]
 
 
 class Plan:
-    """The nodes of a flow, in the order of `FlowStore.add`. Iterating reads its generators, and keeps no node.
+    """An iterable over the nodes of a flow, in the order that `FlowStore.add` expects.
+
+    Iteration consumes the flow's generators and does not keep the nodes in memory.
 
     Args:
-        flow: the flow.
-        is_trial: leave generators unread, except for their first member. This finds errors before any step runs.
+        flow: The flow to plan.
+        is_trial: Whether to read only the first member of each generator. This finds errors before any step runs.
 
     Attributes:
-        returns: the type of the flow's result, after the iteration.
+        returns: The type of the flow's result. It is set once the iteration is complete.
 
     Raises:
-        FlowDefinitionError: during the iteration, at the step that is wrong.
+        FlowDefinitionError: The iteration reached an invalid step.
     """
 
     def __init__(self, flow: Flow[Any], *, is_trial: bool = False) -> None:
@@ -206,10 +250,10 @@ class Plan:
             return (yield from self._part(step.steps[-1], before, slot, error_slot))
         task, first = step.task, self._flow.first
         if task.service is not first.service:
-            raise FlowDefinitionError(f"{first.name} and {task.name} belong to different services; a flow stays in one")
+            raise FlowDefinitionError(f"{first.name} and {task.name} belong to different services; a flow must use one")
         if task.settings.unique or task.settings.idempotency_key is not None:
             raise FlowDefinitionError(
-                f"step {task.name} cannot have an idempotency key or be unique; use .options() to remove that"
+                f"step {task.name} cannot have an idempotency key or be unique; clear the option with .options()"
             )
         node = FlowNode(number=next(self._steps), slot=slot, error_slot=error_slot, after=before.node, name=task.name)
         yield Planned(node, step, _parameter(step, before) if isinstance(step, PartialCall) else None)
@@ -219,9 +263,9 @@ class Plan:
         self, flow: _Gather[Any], before: _Output, slot: str, error_slot: str
     ) -> Generator[Planned, None, _Output]:
         if flow in self._inside:
-            raise FlowDefinitionError(f"{flow.name} contains itself, so it would never end; remove the cycle")
+            raise FlowDefinitionError(f"{flow.name} contains itself, so it would never finish; remove the cycle")
         if len(self._inside) == MAX_DEPTH:
-            raise FlowDefinitionError(f"{flow.name} is inside of {MAX_DEPTH} other gathers; make the flow flatter")
+            raise FlowDefinitionError(f"{flow.name} is nested inside {MAX_DEPTH} other gathers; flatten the flow")
         self._inside.append(flow)
         number, members, types = next(self._gathers), 0, dict[Any, str]()
         for member in flow.known if self._is_dry_run else flow.read():
@@ -238,19 +282,19 @@ class Plan:
 
 
 def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
-    """Return the parameter that gets the result before a step, if any. Raises `FlowDefinitionError`."""
+    """Return the parameter that receives the previous step's result, if any. Raises `FlowDefinitionError`."""
     task = step.task
     receiver = step.open[0] if step.open and before.node != START else None
     for name in step.open:
         if name != receiver and task.parameters[name].is_required:
             how = "call" if receiver is None else "partial"
-            raise FlowDefinitionError(f"step {task.name} has no argument {name!r}; give it with .{how}({name}=...)")
+            raise FlowDefinitionError(f"step {task.name} has no argument {name!r}; pass it with .{how}({name}=...)")
     if receiver is None:
         return None
     declared = wanted = task.parameters[receiver].type
     if (item := paged_type(declared)) is not None:
         if before.node > START or task.mode != "async":
-            raise FlowDefinitionError(f"step {task.name}: only an async task after a gather takes Results; take a list")
+            raise FlowDefinitionError(f"step {task.name}: only an async task after a gather takes Results; use a list")
         wanted = list[item]
     for given, source in before.types.items():
         if not fits(given, wanted):

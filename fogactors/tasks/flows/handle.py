@@ -17,15 +17,16 @@ T = TypeVar("T")
 
 
 class FlowClient(TaskClient, Protocol):
-    """The methods that the handle of a flow needs of its service."""
+    """The interface that a flow handle requires from its service."""
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T: ...
 
 
 class FlowHandle(Handle[R]):
-    """A submitted flow: a `Handle` whose result, status and cancellation are those of the whole flow.
+    """A reference to a submitted flow.
 
-    `service.flow(id)` makes one in any process.
+    This is a `Handle` whose `result`, `status` and `cancel` methods apply to the whole flow. `Flow.submit` returns
+    one, and any process can recreate it from the flow's ID with `service.flow(id)`.
     """
 
     _service: FlowClient
@@ -37,11 +38,25 @@ class FlowHandle(Handle[R]):
         return self
 
     def of(self, submitter: TaskClient) -> FlowHandle[R]:
-        """Return this handle: a flow is only followed by its service."""
+        """Return this handle unchanged, because a flow can only be tracked through its own service.
+
+        Args:
+            submitter: Ignored.
+
+        Returns:
+            This handle.
+        """
         return self
 
     async def steps(self) -> AsyncGenerator[StepStatus]:
-        """Yield the state of each step, in the order in which they were written; none once the flow has expired."""
+        """Iterate over the steps of the flow, in the order in which they were defined.
+
+        Yields:
+            The task ID, name and state of each step. Nothing is yielded if the flow has expired from the store.
+
+        Raises:
+            StoreUnavailable: The store is unreachable.
+        """
         start = 1
         while page := await self._service.read_flows(lambda flows, start=start: flows.steps(self.id, start)):
             for step in page:

@@ -1,4 +1,4 @@
-"""The results of steps and gathers, as the next step or the flow's handle reads them: a page at a time."""
+"""Paginated reading of step and gather results, for the next step or for the flow's handle."""
 
 from __future__ import annotations
 
@@ -16,18 +16,20 @@ from fogactors.store.flows import START, ResultPage
 T = TypeVar("T")
 
 ReadPage = Callable[[int, int], Awaitable[ResultPage | None]]
-"""`FlowStore.results` of one flow."""
+"""`FlowStore.results`, bound to one flow."""
 
 current_results: Final[ContextVar[Callable[[], AsyncIterator[Any]]]] = ContextVar("fogactors results")
-"""Reads the `Results` of the current step. They cannot be in its arguments, which are JSON."""
+"""A function that reads the current step's `Results`. It cannot be passed in the arguments, which are JSON."""
 
 
 class Outcome(Struct, Generic[T], frozen=True):
-    """The end of one member of a `gather(..., errors="return")`.
+    """The outcome of one member of a `gather(..., errors="return")`.
+
+    Check `error` to find out whether the member failed, because a successful member may also return `None`.
 
     Attributes:
-        value: its result; `None` if it failed.
-        error: the `type`, `message` and `traceback` of its failure; `None` if it succeeded.
+        value: The member's return value, or `None` if the member failed.
+        error: The `type`, `message` and `traceback` of the failure, or `None` if the member succeeded.
     """
 
     value: T | None = None
@@ -35,12 +37,20 @@ class Outcome(Struct, Generic[T], frozen=True):
 
 
 class Results(Struct, Generic[T], frozen=True):
-    """The results of a gather, for a task that does not want all of them in memory: `async for size in sizes`.
+    """An asynchronous iterable over the results of a gather, which loads them one page at a time.
 
-    They come in the order of the members. While the store is unavailable the loop waits, up to the task's time limit.
+    Annotate a parameter of an `async` task with `Results` instead of `list` to avoid loading all results into memory::
 
-    Args:
-        given: the results, for a unit test that calls the function: `await total(Results([1, 2]))`.
+        @shop.task
+        async def total(sizes: Results[int]) -> int:
+            return sum([size async for size in sizes])
+
+    The results are in member order. If the store is unavailable, the iteration waits for it, up to the task's time
+    limit.
+
+    Attributes:
+        given: A list to iterate over instead of the stored results. Use it in a unit test that calls the function
+            directly, as in `await total(Results([1, 2]))`.
     """
 
     given: list[T] | None = None
@@ -55,12 +65,12 @@ class Results(Struct, Generic[T], frozen=True):
 
 
 def paged_type(kind: Any) -> Any:
-    """Return `T` of the type `Results[T]`, and `None` for other types."""
+    """Return `T` if the type is `Results[T]`, or `None` for any other type."""
     return Any if kind is Results else get_args(kind)[0] if get_origin(kind) is Results else None
 
 
 async def read_value(read: ReadPage, node: int) -> bytes:
-    """Return the result of a node as JSON; that of a gather is an array. Raises what `read_items` raises."""
+    """Return a node's result as JSON, which is an array for a gather. Raises the same errors as `read_items`."""
     items = bytearray()
     async for item in read_items(read, node):
         items += b"," + item if items else item
@@ -71,8 +81,8 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
     """Yield the JSON of each result of a node.
 
     Raises:
-        TaskResultError: a value could not be stored, or the flow has expired.
-        StoreError: the store is unavailable.
+        TaskResultError: A value could not be stored, or the flow has expired.
+        StoreError: The store is unavailable.
     """
     position, total = 0, 1
     while position < total:
@@ -94,11 +104,11 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
 
 
 def error_of(result: TaskResult) -> ErrorInfo | None:
-    """Return why a step has no value; `None` if it has one."""
+    """Return the error that explains why a step has no value, or `None` if it has one."""
     if result.state == "succeeded" and result.note is None:
         return None
     step = " ".join(filter(None, ("step", result.name, result.task_id)))
     if result.state == "succeeded":
         return ErrorInfo(type="TaskResultError", message=f"the value of {step} could not be stored: {result.note}")
     kind = "TaskCancelled" if result.state == "cancelled" else "TaskFailed"
-    return result.error or ErrorInfo(type=kind, message=f"{step} ended as {result.state}")
+    return result.error or ErrorInfo(type=kind, message=f"{step} finished with the state {result.state}")

@@ -1,4 +1,4 @@
-"""Submit a flow in batches, so that its first steps run while its generators are still read."""
+"""Submit a flow in batches, so that its first steps can run while its generators are still being read."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ R = TypeVar("R")
 
 ABORT_S: Final = 3.0
 MAX_STEP_BYTES: Final = 512 * 1024
-"""A batch with such a step still fits into one call to the store of `fogactors up`."""
+"""The maximum size of a step. A batch with a step of this size still fits in one request to the embedded store."""
 
 
 class Submission(Generic[R]):
-    """The submit of one flow: `add` each of its `batches`, or `abort`.
+    """The submission of one flow. Call `add` for each batch from `batches`, and call `abort` if an error occurs.
 
-    `batches` needs no event loop, so that a blocking caller can read its generators in its own thread.
+    `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its own thread.
 
     Args:
-        flow: the flow.
-        unique: an unused task id.
-        draft: returns the message of a step from its task, arguments and id.
-        advancer: publishes the first steps.
+        flow: The flow to submit.
+        unique: An unused task ID, from which the flow's ID is derived.
+        draft: A function that builds a step's message from its task, arguments and ID.
+        advancer: The advancer that publishes the first steps.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Submission(Generic[R]):
             correlation_id=correlation_id() or id_,
             causation_id=causation_id(),
         )
-        # One span for all steps: outside of any trace, a span for each would begin as many traces.
+        # Use one span for all steps. Outside a trace, a span per step would start a separate trace for each step.
         with sending(whole := as_task(head), flow.name):
             self._head = replace(head, traceparent=whole.traceparent)
         self._flow = flow
@@ -67,7 +67,7 @@ class Submission(Generic[R]):
         self._is_finished = False
 
     async def run(self, batch_size: int = PAGE) -> None:
-        """Submit the whole flow. Raises what `Flow.submit` raises."""
+        """Submit the whole flow. Raises the same errors as `Flow.submit`."""
         try:
             for batch in self.batches(batch_size):
                 await self.add(batch)
@@ -76,7 +76,7 @@ class Submission(Generic[R]):
             raise
 
     def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
-        """Yield the nodes of the flow, until it is complete or has ended."""
+        """Yield the flow's nodes in batches. Stop early if the flow has already finished."""
         for _ in Plan(self._flow, is_trial=True):
             pass
         batch, size, until = list[FlowNode](), 0, time.monotonic() + self._advancer.timings.flow_batch_s
@@ -101,7 +101,7 @@ class Submission(Generic[R]):
         await advancer.advance(head.id)
 
     async def abort(self, error: BaseException) -> None:
-        """End the flow as failed. If the store is unavailable, the flow fails later as abandoned."""
+        """Mark the flow as failed. If the store is unavailable, the flow fails later as abandoned."""
         advancer = self._advancer
         if self._has_started:
             with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):

@@ -1,7 +1,8 @@
-"""The check that the result of one step is what the next one takes.
+"""Check that a step's result type is compatible with the next step's parameter.
 
-Results travel as JSON, so the JSON schemas of the two types are compared, not their classes: a `Path` fits a `str`, and
-a struct fits another one that needs only some of its fields. In doubt a type fits; the worker checks each value anyway.
+Results are sent as JSON, so the check compares JSON schemas instead of classes. For example, a `Path` is compatible
+with a `str`, and a struct is compatible with another that requires only some of its fields. Undecidable cases are
+accepted, because the worker validates each value anyway.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ def fits(given: Any, wanted: Any) -> bool:
         (sources, wants), named = msgspec.json.schema_components(
             (given, wanted), schema_hook=_custom, ref_template="{name}"
         )
-    except Exception:  # a type without a schema, by an error of msgspec or of pydantic
+    except Exception:  # msgspec or pydantic cannot generate a schema for one of the types.
         return True
     compared: dict[tuple[int, int], bool] = {}
 
@@ -43,7 +44,7 @@ def fits(given: Any, wanted: Any) -> bool:
             return True
         pair = id(source), id(want)
         if pair not in compared:
-            compared[pair] = True  # a type may contain itself
+            compared[pair] = True  # This prevents infinite recursion on a recursive type.
             compared[pair] = kinds[0] == kinds[1] and parts_fit(source, want)
         return compared[pair]
 
@@ -66,6 +67,6 @@ def _custom(kind: Any) -> Schema:
 
 
 def type_name(kind: Any) -> str:
-    """Return a type as it is written in code, without its modules."""
+    """Format a type as it is written in code, without module names."""
     text = kind.__name__ if isinstance(kind, type) else re.sub(r"(?:[\w<>]+\.)+(?=\w)", "", repr(kind))
     return text.replace("NoneType", "None")

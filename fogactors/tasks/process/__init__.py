@@ -5,7 +5,7 @@ import sys
 RECYCLE_AFTER = 200
 """The default number of tasks after which a process is replaced."""
 START_TIMEOUT_S = 20.0
-"""The default time that a process has to start and import its modules."""
+"""The default timeout in seconds for a process to start and import its modules."""
 
 
 def is_worker_process() -> bool:

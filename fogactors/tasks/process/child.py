@@ -1,7 +1,7 @@
-"""The worker process: `python -m fogactors.tasks.process.child <pid of the parent>`, started by `ProcessPool`.
+"""The worker process, which `ProcessPool` starts as `python -m fogactors.tasks.process.child <parent PID>`.
 
-It runs one task after the other until its standard input ends. To start fast it imports little: neither anyio nor a
-client of a broker.
+It runs tasks one at a time until its standard input is closed. To keep startup fast, it has few imports. In particular,
+it does not import anyio or a broker client.
 """
 
 from __future__ import annotations
@@ -43,14 +43,14 @@ if TYPE_CHECKING:
 
 _PR_SET_PDEATHSIG: Final = 1
 _DESCRIPTORS: Final = 65_536
-"""The highest descriptor to close. The limit of the process may be a thousand times as high."""
+"""The upper bound of the file descriptors to close. The process's actual limit may be a thousand times higher."""
 
 
 def main() -> None:
     """Run tasks until the parent closes the pipe."""
     _exit_with_parent(int(sys.argv[1]))
     _raise_oom_score()
-    # A handler instead of SIG_IGN, which programs that a task starts would inherit.
+    # Use a handler instead of SIG_IGN, because a task's subprocesses would inherit SIG_IGN.
     signal.signal(signal.SIGINT, _ignore)
     pipe_in, pipe_out = _take_pipes()
     while len(header := pipe_in.read(HEADER.size)) == HEADER.size:
@@ -58,57 +58,57 @@ def main() -> None:
         reply = _handle(decode_command(pipe_in.read(size)))
         try:
             frame = encode(reply)
-        except (ValueError, MemoryError) as error:  # the result is too large, but the task has succeeded
+        except (ValueError, MemoryError) as error:  # The task succeeded, but its result is too large.
             frame = encode(Done(note=error_info(error).message))
         pipe_out.write(frame)
         pipe_out.flush()
 
 
-# -- the process ------------------------------------------------------------------------------------------------------
+# -- Process setup
 
 
 def _exit_with_parent(parent: int) -> None:
-    """Ask the kernel to kill this process when its parent ends.
+    """Ask the kernel to kill this process when its parent exits.
 
-    For the kernel the parent is the thread that started this process: that of the event loop. On other systems than
-    Linux the process ends after its current task.
+    The kernel treats the thread that started this process as the parent, which is the event loop's thread. On systems
+    other than Linux, the process exits after it finishes its current task.
     """
     if sys.platform == "linux":
         import ctypes
 
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0)
-    if os.getppid() != parent:  # it ended before the call above
+    if os.getppid() != parent:  # The parent exited before the `prctl` call.
         os._exit(1)
 
 
 def _raise_oom_score() -> None:
-    """Tell the kernel to kill this process first when memory runs out, before the executor or a broker.
+    """Make this process the OOM killer's first choice, ahead of the executor or a broker.
 
-    Only one task is lost then, and it is delivered again. The score is the highest one, because a broker may use half
-    of the memory.
+    Killing this process interrupts only one task, which is then redelivered. The maximum score is needed because a
+    broker may use half of the machine's memory.
     """
     if sys.platform == "linux":
-        with suppress(OSError):  # some sandboxes hide this file
+        with suppress(OSError):  # Some sandboxes hide this file.
             Path("/proc/self/oom_score_adj").write_text("1000")
 
 
 def _ignore(_signal: int, _frame: FrameType | None) -> None:
-    """Ignore Ctrl-C: the parent gets it, too, and decides."""
+    """Ignore Ctrl-C. The parent also receives the signal and decides how to handle it."""
 
 
 def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
-    """Move the pipes to other descriptors, so that `print()` or `input()` in a task cannot disturb the protocol.
+    """Move the pipes to other descriptors, so that `print()` or `input()` in a task cannot corrupt the protocol.
 
-    Programs that the task starts do not inherit them. In a fork they are replaced: otherwise the pipe would stay open
-    after the end of this process, and the parent would wait for it.
+    A task's subprocesses do not inherit the pipes. In a forked child, they are replaced with `/dev/null`. Otherwise,
+    the pipes would stay open after this process exits, and the parent would keep waiting for a reply.
     """
-    # uvloop leaves copies of the pipes in the child, which the task's programs would inherit.
+    # uvloop leaves copies of the pipes in the child, which a task's subprocesses would inherit.
     os.closerange(3, _DESCRIPTORS)
     pipe_in, pipe_out = os.dup(0), os.dup(1)
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)
     os.dup2(2, 1)
-    # Standard output is a log now, and a killed process does not flush it.
+    # Standard output now goes to the log. Use line buffering, because a killed process cannot flush its buffers.
     cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
 
     def detach() -> None:
@@ -119,7 +119,7 @@ def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
     return os.fdopen(pipe_in, "rb", closefd=False), os.fdopen(pipe_out, "wb", closefd=False)
 
 
-# -- the tasks --------------------------------------------------------------------------------------------------------
+# -- Running tasks
 
 
 def _handle(command: Command) -> Reply:
@@ -130,7 +130,7 @@ def _handle(command: Command) -> Reply:
             return _load(command.module)
         case Initialize():
             sys.path[:] = command.path
-            # It was only needed to import this module. Programs that a task starts get the original value.
+            # PYTHONPATH was overridden only to import this module. Restore it for any subprocesses that tasks start.
             os.environ.pop("PYTHONPATH", None)
             if command.pythonpath is not None:
                 os.environ["PYTHONPATH"] = command.pythonpath
@@ -160,14 +160,14 @@ def _run(job: RunTask) -> Outcome:
             return Mismatched(reason)
         with correlated(job.about.correlation_id, job.about.id), traced(job.traceparent):
             returned = definition.fn(*args, **kwargs)
-            if inspect.iscoroutine(returned):  # a plain decorator around an async function
+            if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
                 import asyncio
 
                 returned = asyncio.run(returned)
     except Skip as skip:
         release_locals(skip)
         return Done()
-    except BaseException as error:  # also SystemExit and KeyboardInterrupt, which must not end this process
+    except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
         return _failed(error, policy)
     try:
         return Done(bytes(definition.encode_result(returned)))
@@ -176,7 +176,7 @@ def _run(job: RunTask) -> Outcome:
 
 
 def _find(module: str, name: str) -> TaskDef[..., Any]:
-    # In the module instead of the default registry, because the task may be in another registry.
+    # Search the module instead of the default registry, because the task may belong to another registry.
     for value in vars(import_module(module)).values():
         if isinstance(value, TaskDef) and value.name == name:
             return cast("TaskDef[..., Any]", value)

@@ -1,6 +1,6 @@
-"""The protocol between a worker process and its parent: a length (4 bytes, big endian), then MessagePack.
+"""The protocol between a worker process and its parent. Each frame is a 4-byte big-endian length and MessagePack data.
 
-This is a separate module because the child runs as `__main__`, where a struct would be defined twice.
+This is a separate module because the child runs as `__main__`, so structs in its module would be defined twice.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from fogactors.tasks.logs import LogStyle
 
 HEADER: Final = struct.Struct("!I")
 MAX_FRAME: Final = 64 * 1024 * 1024
-"""Bytes. Far above the size of a message: the limit only keeps a huge result from filling the parent's memory."""
+"""The maximum frame size in bytes. It is far above the message size limit, and only protects the parent's memory."""
 
 
 class Initialize(Struct, frozen=True, array_like=True, tag="setup"):
-    """The first command to a child.
+    """The first command that a child receives.
 
     Attributes:
-        path: the parent's `sys.path`, so that the child can import the same modules.
-        pythonpath: the original `PYTHONPATH`, for programs that tasks start.
-        log: the style of the parent's log; `None`: the program has configured logging itself.
+        path: The parent's `sys.path`, so that the child can import the same modules.
+        pythonpath: The original `PYTHONPATH`, for subprocesses that tasks start.
+        log: The parent's log style, or `None` if the application configures logging itself.
     """
 
     path: list[str]
@@ -37,14 +37,19 @@ class Initialize(Struct, frozen=True, array_like=True, tag="setup"):
 class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
     """The command to import a module.
 
-    It is separate from `RunTask`, so that a slow import does not use up a time limit.
+    It is separate from `RunTask`, so that a slow import does not count toward the task's time limit.
     """
 
     module: str
 
 
 class RunTask(Struct, frozen=True, array_like=True, tag="run"):
-    """The command to run a task. `args`: JSON, as in `TaskMessage.args`. `traceparent`: that of the attempt."""
+    """The command to run a task.
+
+    Attributes:
+        args: The arguments as JSON, in the format of `TaskMessage.args`.
+        traceparent: The trace context of the attempt.
+    """
 
     module: str
     name: str
@@ -54,11 +59,11 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
 
 
 class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
-    """The answer to a successful `Initialize` or `ImportModule`."""
+    """The reply to a successful `Initialize` or `ImportModule`."""
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
-    """The answer of a task that returned or raised `Skip`. `value` is JSON; `note` is as in `TaskResult`."""
+    """The reply when a task returns or raises `Skip`. `value` is JSON, and `note` becomes `TaskResult.note`."""
 
     value: bytes = b"null"
     note: str | None = None
@@ -71,12 +76,13 @@ class Mismatched(Struct, frozen=True, array_like=True, tag="mismatched"):
 
 
 class Failed(Struct, frozen=True, array_like=True, tag="failed"):
-    """The answer of a task that failed.
+    """The reply when a task fails.
 
     Attributes:
-        error: the exception, as data.
-        retryable: whether the retry policy covers it. Only the child has the class of the exception.
-        retry_after_s: the delay that a `Retry` asked for.
+        error: A serializable description of the exception.
+        retryable: Whether the retry policy covers the exception. The child decides this, because only it has access to
+            the exception class.
+        retry_after_s: The delay that the task requested by raising `Retry`.
     """
 
     error: ErrorInfo
@@ -94,11 +100,11 @@ decode_reply: Final = msgspec.msgpack.Decoder(Reply).decode
 
 
 def encode(frame: Command | Reply) -> bytes:
-    """Return a frame with its length. Raises `ValueError` if it is larger than `MAX_FRAME`."""
+    """Encode a frame with its length prefix. Raises `ValueError` if the frame is larger than `MAX_FRAME`."""
     buffer = bytearray(HEADER.size)
     _encoder.encode_into(frame, buffer, HEADER.size)
     size = len(buffer) - HEADER.size
     if size > MAX_FRAME:
-        raise ValueError(f"{size} bytes are more than the {MAX_FRAME} that fit between two processes")
+        raise ValueError(f"the data is {size} bytes, over the limit of {MAX_FRAME} for a transfer between processes")
     HEADER.pack_into(buffer, 0, size)
     return bytes(buffer)

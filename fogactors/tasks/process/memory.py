@@ -1,13 +1,14 @@
-"""The memory limit of worker processes, including everything that they start.
+"""Memory limits for worker processes, including any subprocesses that they start.
 
-There are two measures. The sum of the resident sets is read 4 to 20 times a second. It takes microseconds, and it is
-never too low, because it counts shared memory once for each process. Only if it exceeds the limit, the proportional set
-size is read, which divides shared memory among the processes. That takes the kernel 10 ms for each GiB.
+Memory is measured in two ways. The total resident set size (RSS) is read 4 to 20 times per second. This takes
+microseconds and never underestimates usage, because it counts shared memory once per process. Only when the RSS exceeds
+the limit is the proportional set size (PSS) read. The PSS divides shared memory among the processes, but the kernel
+needs 10 ms per GiB to compute it.
 
-The kernel's own limit `RLIMIT_DATA` does not fit. It counts addresses instead of memory, applies to each process
-separately, ignores shared mappings, and gives the task a different error each time. A control group would be the right
-tool, but a container can seldom create one. A process that only fills memory gets 50 to 100 MiB beyond its limit before
-it is killed.
+The kernel's `RLIMIT_DATA` is not suitable. It counts address space rather than memory, applies to each process
+separately, ignores shared mappings, and surfaces as unpredictable errors in the task. A cgroup would be the right tool,
+but containers can rarely create one. A process that allocates memory as fast as possible exceeds its limit by 50 to
+100 MiB before it is killed.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from fogactors.errors import MemoryLimitExceeded
 from fogactors.timings import Timings
 
 _FILL_MB_S: Final = 4096.0
-"""How fast a process may fill memory, for the time of the next check. One thread can fill 1,300 MiB a second."""
+"""The assumed maximum allocation rate in MiB/s, used to schedule the next check. One thread can reach 1,300 MiB/s."""
 _DIVIDE_SHARE: Final = 0.05
-"""The largest share of the time for reading the proportional set size, while only that is below the limit."""
+"""The maximum fraction of time spent reading the PSS while the RSS is above the limit and the PSS is below it."""
 
 _LISTS_CHILDREN: Final = Path(f"/proc/self/task/{os.getpid()}/children").exists()
 _MIB: Final = 1024 * 1024
@@ -45,7 +46,7 @@ class ProcessTree:
         return len(self._members)
 
     def search(self) -> None:
-        """Find the descendants again."""
+        """Refresh the list of descendants."""
         found: dict[int, psutil.Process] = {}
         with suppress(psutil.Error):
             for pid in (self._pid, *_descendants(self._pid)):
@@ -54,7 +55,7 @@ class ProcessTree:
         self._members = found
 
     def is_alive(self) -> bool:
-        """Return whether the process itself runs, by the kernel: the event loop notices its end later."""
+        """Ask the kernel whether the root process is running. The event loop detects an exit only after a delay."""
         process = self._members.get(self._pid)
         try:
             return process is not None and process.status() != psutil.STATUS_ZOMBIE
@@ -62,22 +63,22 @@ class ProcessTree:
             return False
 
     def resident_mb(self) -> float:
-        """Return the sum of the resident sets, where shared memory counts for each process."""
+        """Return the total resident set size, which counts shared memory once per process."""
         return sum(map(_resident, self._members.values())) / _MIB
 
     def proportional_mb(self) -> float:
-        """Return the sum where shared memory counts once. Blocks for 10 ms for each GiB."""
+        """Return the total proportional set size, which counts shared memory only once. Blocks for 10 ms per GiB."""
         return sum(map(_proportional, self._members.values())) / _MIB
 
     def kill(self) -> None:
-        """Kill all of them, also those with a session of their own, which a signal to the group does not reach."""
+        """Kill every process in the tree, including those in a new session, which a group signal would miss."""
         for member in self._members.values():
             with suppress(psutil.Error):
-                member.kill()  # psutil checks that the id was not reused
+                member.kill()  # psutil checks that the PID has not been reused.
 
 
 class MemoryWatch:
-    """The memory limit of one job of the task `name`, in MiB for the whole family."""
+    """A monitor for the memory limit of one running task. The limit is in MiB and covers the whole process tree."""
 
     def __init__(self, tree: ProcessTree, name: str, limit_mb: float, timings: Timings) -> None:
         self._min_s, self._max_s = timings.memory_check_min_s, timings.memory_check_max_s
@@ -86,10 +87,10 @@ class MemoryWatch:
         self._limit_mb = limit_mb
         self._before_mb = tree.resident_mb()
         self.pause_s = self._pause_s(self._before_mb)
-        """How long to wait for the job before the next check."""
+        """Seconds to wait for the task before the next check."""
 
     async def check(self) -> None:
-        """Check the limit. Kills the family and raises `MemoryLimitExceeded` if it is exceeded."""
+        """Kill the process tree and raise `MemoryLimitExceeded` if the tree exceeds the limit."""
         self._tree.search()
         resident_mb = self._tree.resident_mb()
         self.pause_s = self._pause_s(resident_mb)
@@ -107,23 +108,23 @@ class MemoryWatch:
 
     def _text(self, used_mb: float) -> str:
         others = len(self._tree) - 1
-        started = f" with the {others} it started" if others > 0 else ""
+        started = f" and its {others} subprocess{'es' if others > 1 else ''}" if others > 0 else ""
         return (
-            f"the worker process of task {self._name}{started} took {used_mb:.0f} MiB, more than its limit of "
-            f"{self._limit_mb:g} MiB ({self._before_mb:.0f} MiB of it before the task began); let the task take less, "
-            "or give it a larger memory_mb"
+            f"the worker process of task {self._name}{started} used {used_mb:.0f} MiB, more than the limit of "
+            f"{self._limit_mb:g} MiB ({self._before_mb:.0f} MiB was in use before the task started); "
+            "reduce the task's memory usage or increase its memory_mb"
         )
 
 
 def _descendants(pid: int) -> list[int]:
-    if not _LISTS_CHILDREN:  # not Linux, or a kernel without it: all processes of the machine, 20 µs for each
+    if not _LISTS_CHILDREN:  # Without this Linux feature, scan every process on the machine, at 20 µs each.
         return [process.pid for process in psutil.Process(pid).children(recursive=True)]
     found: list[int] = []
     todo = [pid]
     while todo:
         with suppress(OSError), os.scandir(f"/proc/{todo.pop()}/task") as threads:
             for thread in threads:
-                with suppress(OSError), open(f"{thread.path}/children", "rb") as children:  # noqa: PTH123  half the time
+                with suppress(OSError), open(f"{thread.path}/children", "rb") as children:  # noqa: PTH123 - 2x faster
                     new = [int(each) for each in children.read().split()]
                     found += new
                     todo += new
@@ -140,7 +141,7 @@ def _resident(process: psutil.Process) -> int:
 def _proportional(process: psutil.Process) -> int:
     try:
         info = process.memory_full_info()
-    except psutil.AccessDenied:  # a program of another user
+    except psutil.AccessDenied:  # The process belongs to another user.
         return _resident(process)
     except psutil.Error:
         return 0

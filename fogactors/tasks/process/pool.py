@@ -1,8 +1,8 @@
-"""Worker processes for tasks that must be killable: at a time limit, at a memory limit, or when they are cancelled.
+"""Worker processes for tasks that must be killed when they exceed a time or memory limit, or are cancelled.
 
-The children run many tasks each. They are spawned, not forked: a fork of a process with threads inherits locks that are
-never released. There is no background task: each child runs one job at a time, and the caller that waits for its answer
-also handles a crash, a limit or a cancellation.
+Each child is reused for many tasks. Children are spawned rather than forked, because forking a multithreaded process
+copies locks that are never released. The pool has no background task: each child runs one job at a time, and the caller
+that awaits the reply also handles crashes, limits and cancellation.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 _REAP_S: Final = 5.0
-"""How long to wait for a killed process. Only a process that hangs in the kernel takes more than a moment."""
+"""How long to wait for a killed process to exit. It exits almost immediately unless it hangs in the kernel."""
 
 
 class _Child:
@@ -60,12 +60,17 @@ class _Child:
         self.loaded: set[str] = set()
         self.jobs = 0
         self.fresh_mb = 0.0
-        """MiB that the process uses after its start and its imports."""
+        """The process's memory usage in MiB after startup and imports."""
         self._stdin = cast("ByteSendStream", process.stdin)
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
     async def ask(self, command: Command, watch: MemoryWatch | None = None) -> Reply:
-        """Send a command and return the answer. Raises `ChildCrashed`, and `MemoryLimitExceeded` with a watch."""
+        """Send a command and return the reply.
+
+        Raises:
+            ChildCrashed: The process exited or closed its pipe.
+            MemoryLimitExceeded: The process exceeded the limit of `watch`.
+        """
         frame = encode(command)
         try:
             await self._stdin.send(frame)
@@ -73,7 +78,7 @@ class _Child:
             (size,) = cast("tuple[int]", HEADER.unpack(header))
             return decode_reply(await self._stdout.receive_exactly(size))
         except (BrokenResourceError, ClosedResourceError, IncompleteRead, OSError) as error:
-            # The pipe closes before the process has an exit code for the error message.
+            # The pipe closes before the exit code is available, and the error message needs that code.
             with anyio.move_on_after(self.timings.process_exit_s, shield=True):
                 await self.process.wait()
             raise ChildCrashed(f"the worker process {self.process.pid} {self._describe_exit()}") from error
@@ -87,14 +92,15 @@ class _Child:
         return await self._stdout.receive_exactly(HEADER.size)
 
     def measure(self) -> float:
-        """Return the MiB that the process and its descendants use."""
+        """Return the memory usage of the process and its descendants in MiB."""
         self.tree.search()
         return self.tree.resident_mb()
 
     def should_recycle(self, memory_mb: float) -> bool:
-        """Return whether earlier tasks still use more than half of what a fresh process would leave to the next task.
+        """Return whether the process retains too much memory from earlier tasks to run the next one.
 
-        `memory_mb`: the limit of the next task.
+        `memory_mb` is the next task's limit. The threshold is half of the memory that a fresh process would have
+        available under that limit.
         """
         headroom_mb = memory_mb - self.fresh_mb
         return 0 < headroom_mb < 2 * (self.tree.resident_mb() - self.fresh_mb)
@@ -104,39 +110,39 @@ class _Child:
         if code is None:
             return "closed its pipe"
         if code >= 0:
-            return f"ended with exit code {code}"
+            return f"exited with exit code {code}"
         if code == -signal.SIGKILL:
-            return "was ended by SIGKILL, as the kernel does when the memory of the machine or the container runs out"
+            return "was killed by SIGKILL, possibly because the machine or container ran out of memory"
         try:
-            return f"was ended by {signal.Signals(-code).name}"
+            return f"was killed by {signal.Signals(-code).name}"
         except ValueError:
-            return f"was ended by signal {-code}"
+            return f"was killed by signal {-code}"
 
     def kill(self) -> None:
-        """Kill the process group, so that programs that the task has started end, too."""
-        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
+        """Kill the process group, which includes any subprocesses that the task has started."""
+        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies.
             os.killpg(self.process.pid, signal.SIGKILL)
 
     async def close_stdin(self) -> None:
-        """Ask the process to end, and wait for a moment."""
+        """Ask the process to exit by closing its standard input, and wait briefly for it to do so."""
         await self._stdin.aclose()
         with anyio.move_on_after(self.timings.process_exit_s):
             await self.process.wait()
 
 
 class ProcessPool:
-    """A pool of worker processes, each running one task at a time. An async context manager.
+    """A pool of worker processes that each run one task at a time. Use it as an async context manager.
 
-    A program that a task starts is killed with its worker process, unless it opens a session of its own. If the parent
-    is killed with SIGKILL, only the worker processes end, because the signal for that is not inherited. Standard output
-    and error of a task go to the parent's standard error. Processes inherit the environment except for `FOGACTORS_*`,
-    which may contain passwords.
+    A task's subprocesses are killed with the worker process, unless they start a new session. If the parent is killed
+    with SIGKILL, only the worker processes are killed, because their subprocesses do not inherit the parent-death
+    signal. A task's standard output and standard error go to the parent's standard error. Processes inherit all
+    environment variables except `FOGACTORS_*`, which may contain passwords.
 
     Args:
-        size: the largest number of processes.
-        recycle_after: tasks after which a process is replaced, in case its libraries leak memory.
-        start_s: seconds that a process may take to start, and again to import a task's module.
-        timings: internal timeouts and intervals.
+        size: The maximum number of processes.
+        recycle_after: The number of tasks after which a process is replaced, in case its libraries leak memory.
+        start_s: The timeout in seconds for starting a process. It also applies separately to importing a task's module.
+        timings: Internal timeouts and intervals.
     """
 
     def __init__(
@@ -152,7 +158,7 @@ class ProcessPool:
         self._start_s = start_s
         self._slots = anyio.Semaphore(size, fast_acquire=True)
         self._children: set[_Child] = set()
-        # A stack: the child that worked last has warm caches, and the others can stay swapped out.
+        # This is a stack, because the most recently used child has warm caches and the others can stay swapped out.
         self._idle: list[_Child] = []
         self._closed = False
 
@@ -165,7 +171,7 @@ class ProcessPool:
         await self.close()
 
     def pids(self) -> tuple[int, ...]:
-        """Return the ids of all processes, sorted. Each leads a process group with the same id."""
+        """Return the sorted PIDs of all processes. Each process leads a process group with the same ID."""
         return tuple(sorted(child.process.pid for child in self._children))
 
     async def run(
@@ -178,24 +184,24 @@ class ProcessPool:
         memory_mb: float | None = None,
         about: AttemptInfo = AttemptInfo(),
     ) -> Outcome:
-        """Run a task in a process, after a wait for a free one if needed.
+        """Run a task in a worker process, waiting for a free process if necessary.
 
-        An exception of the task is returned as `Failed`. If the caller is cancelled, the process group is killed.
+        If the task raises an exception, the outcome is `Failed`. Cancelling the caller kills the process group.
 
         Args:
-            module: the module that defines the task.
-            name: the task's name.
-            args: its arguments, as JSON.
-            timeout: seconds for the task itself, without the wait, the start and the import of its module.
-            memory_mb: MiB for the process and everything that it starts. The interpreter and the imports count, which
-                is 30 MiB or more.
-            about: the data of the attempt.
+            module: The module that defines the task.
+            name: The task's name.
+            args: The task's arguments as JSON.
+            timeout: The task's time limit in seconds. It excludes waiting for a process, startup and imports.
+            memory_mb: The memory limit in MiB for the process and its subprocesses. It includes the interpreter and
+                imported modules, which use at least 30 MiB.
+            about: Information about the attempt.
 
         Raises:
-            TimeLimitExceeded, MemoryLimitExceeded: the task exceeded a limit, and was killed.
-            ChildCrashed: the process ended.
-            StartFailed: no process could be started; the task has not run.
-            TaskError: the pool is closed.
+            TimeLimitExceeded, MemoryLimitExceeded: The task exceeded a limit and was killed.
+            ChildCrashed: The process exited unexpectedly.
+            StartFailed: A process could not be started, so the task did not run.
+            TaskError: The pool is closed.
         """
         async with self._slots:
             child = await self._lease(memory_mb)
@@ -212,19 +218,19 @@ class ProcessPool:
             return outcome
 
     async def close(self) -> None:
-        """End all processes. Running tasks have a moment to finish, then they are killed. Idempotent."""
+        """Stop all processes. Running tasks are killed after a short grace period. This method is idempotent."""
         self._closed = True
         async with anyio.create_task_group() as group:
             for child in tuple(self._children):
                 group.start_soon(self._retire, child)
 
-    # -- the life of a child
+    # -- Child lifecycle
 
     async def _lease(self, memory_mb: float | None) -> _Child:
         while self._idle:
             child = self._idle.pop()
             if self._closed or not child.tree.is_alive():
-                await self._destroy(child)  # it was killed while it was idle, perhaps by the kernel for its memory
+                await self._destroy(child)  # The child was killed while idle, possibly by the OOM killer.
             elif memory_mb is not None and child.should_recycle(memory_mb):
                 await self._retire(child)
             else:
@@ -232,15 +238,15 @@ class ProcessPool:
         return await self._start()
 
     async def _start(self) -> _Child:
-        if is_worker_process():  # a script that starts tasks when it is imported would start processes without end
-            raise StartFailed("a worker process starts no others; start the work under `if __name__ == '__main__'`")
+        if is_worker_process():  # A script that runs tasks at import time would otherwise spawn processes endlessly.
+            raise StartFailed("worker processes cannot be nested; submit tasks under `if __name__ == '__main__'`")
         path = _import_path()
         env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
         pythonpath = env.get("PYTHONPATH")
         env["PYTHONPATH"] = os.pathsep.join(path)
         command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child", str(os.getpid())]
         try:
-            # Shielded: a cancelled start would leave a process that is never ended.
+            # Shield the start, because cancelling it would leak the process.
             with anyio.fail_after(self._start_s, shield=True):
                 process = await anyio.open_process(
                     command, stdin=PIPE, stdout=PIPE, stderr=None, env=env, start_new_session=True
@@ -257,10 +263,10 @@ class ProcessPool:
                 raise TaskError("the process pool is closed")
         except TimeoutError as error:
             await self._destroy(child)
-            raise StartFailed(f"a worker process was not up within {self._start_s:g} s") from error
+            raise StartFailed(f"a worker process did not start within {self._start_s:g} s") from error
         except ChildCrashed as error:
             await self._destroy(child)
-            raise StartFailed(f"{error} before it was up; see its standard error") from error
+            raise StartFailed(f"{error} during startup; see its standard error") from error
         except BaseException:
             await self._destroy(child)
             raise
@@ -282,7 +288,7 @@ class ProcessPool:
         raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
 
     async def _retire(self, child: _Child) -> None:
-        with CancelScope(shield=True):  # bounded by process_exit_s and _REAP_S
+        with CancelScope(shield=True):  # `process_exit_s` and `_REAP_S` bound this wait.
             await child.close_stdin()
             await self._destroy(child)
 
@@ -291,7 +297,7 @@ class ProcessPool:
         try:
             with anyio.move_on_after(_REAP_S, shield=True):
                 await child.process.wait()
-            if child.process.returncode is not None:  # otherwise `aclose` would wait without a limit
+            if child.process.returncode is not None:  # Otherwise, `aclose` would wait indefinitely.
                 with CancelScope(shield=True):
                     await child.process.aclose()
         finally:
@@ -304,4 +310,4 @@ def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch 
 
 def _import_path() -> list[str]:
     # An empty entry means the current directory, which may change later.
-    return [os.path.abspath(entry) for entry in sys.path]  # noqa: PTH100  Path.absolute leaves ".." in
+    return [os.path.abspath(entry) for entry in sys.path]  # noqa: PTH100 - `Path.absolute` does not remove "..".

@@ -1,5 +1,5 @@
-"""Schedules: tasks that are submitted at due times, by whichever worker comes first.
+"""Schedules, which submit tasks at specified times. The first worker to claim a run submits it.
 
-`timing` computes due times, `rules` decides what becomes of them, `scheduler` carries that out in each worker, and
-`manage` lists and changes schedules for programs and operators.
+`timing` computes due times, `rules` decides which of them result in runs, and `scheduler` applies those rules in each
+worker. `manage` lets applications and operators list and change schedules.
 """

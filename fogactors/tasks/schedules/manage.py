@@ -1,4 +1,4 @@
-"""List and change schedules. This needs only the store: no broker, and none of the application's code."""
+"""List and change schedules. These operations need only the store, not the broker or the application's code."""
 
 from __future__ import annotations
 
@@ -19,26 +19,28 @@ from fogactors.tasks.schedules.timing import describe, next_due
 S = TypeVar("S", bound=Schedule | None)
 
 PAGE: Final = 1000
-"""Ids in one answer of the store."""
+"""The maximum number of schedule IDs to read per store request."""
 MAX_ATTEMPTS: Final = 50
-"""How often a change is computed again because another client has written first."""
+"""The maximum number of attempts to apply a change that conflicts with writes from other clients."""
 
 
 class ScheduleStatus(Struct, frozen=True, kw_only=True):
-    """A schedule as people see it.
+    """The current status of a schedule.
 
     Attributes:
-        id: `<service>/<name>`.
-        task: the name of its task.
-        args: the task's arguments, as a JSON object.
-        when: its cron line and time zone, or its interval, in words.
-        is_declared: whether it comes from code or settings, and was not added at run time.
-        next_run: the next due time; `None` while paused. It is in the past while no worker submits runs.
-        last_run: the latest run, if there was one.
-        waiting: runs that wait for the end of the last one, or for a worker.
-        missed: due times that had no run because no worker could submit one in time.
-        skipped: due times that had no run because an earlier one was unfinished.
-        error: why its runs cannot be submitted; usually empty.
+        id: The schedule ID, in the form `<service>/<name>`.
+        task: The name of the scheduled task.
+        args: The task's arguments, as a JSON object.
+        when: The cron expression and time zone, or the interval, such as `every 5 minutes`.
+        is_declared: Whether the schedule is defined in code or settings, rather than added at run time.
+        is_paused: Whether the schedule is paused.
+        next_run: The next due time, or `None` while the schedule is paused. It can be in the past if no worker is
+            submitting runs.
+        last_run: The most recent run, or `None` if the schedule has never run.
+        waiting: The number of runs that are waiting for a worker or for the previous run to finish.
+        missed: The number of runs that were dropped because no worker could submit them in time.
+        skipped: The number of runs that were dropped because an earlier run had not finished.
+        error: The reason that runs cannot be submitted, or an empty string if there is no error.
     """
 
     id: str
@@ -74,11 +76,11 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
 
 
 class ScheduleClient:
-    """A client for the schedules of all services. All methods raise `StoreError`.
+    """A client for the schedules of all services. Every method raises `StoreError` if a store request fails.
 
     Args:
-        store: the store.
-        now: returns the time of day; by default that of the store.
+        store: The store that holds the schedules.
+        now: A function that returns the current time. Defaults to the store's clock.
     """
 
     def __init__(self, store: Store, now: Callable[[], datetime] | None = None) -> None:
@@ -86,7 +88,7 @@ class ScheduleClient:
         self._now = now or store.clock.now
 
     async def ids(self, service: str = "") -> list[str]:
-        """Return the ids of the schedules of one service, by default of all, sorted."""
+        """Return the sorted schedule IDs of one service, or of all services if `service` is empty."""
         store, found = self._store.schedules, list[str]()
         after = prefix = f"{service}/" if service else ""
         while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix)]:
@@ -95,41 +97,48 @@ class ScheduleClient:
         return found
 
     async def get(self, ids: Iterable[str]) -> list[ScheduleStatus]:
-        """Return those of these schedules that exist. One that cannot be read has only `id` and `error`."""
+        """Return the statuses of the given schedules, omitting those that do not exist.
+
+        If a schedule cannot be decoded, its status contains only `id` and `error`.
+        """
         found: list[ScheduleStatus] = []
         for each in ids:
             try:
                 if schedule := await self._store.schedules.get(each):
                     found.append(ScheduleStatus.of(schedule))
             except WireError as error:
-                text = f"its record cannot be read ({error}); upgrade fogactors if a newer version wrote it"
+                text = f"the stored schedule cannot be read ({error}); upgrade fogactors if a newer version wrote it"
                 found.append(ScheduleStatus(id=each, error=text))
         return found
 
     async def list(self, service: str = "") -> list[ScheduleStatus]:
-        """Return the schedules of one service, by default of all, sorted by id."""
+        """Return the schedules of one service, or of all services if `service` is empty, sorted by ID."""
         return await self.get(await self.ids(service))
 
     async def run(self, schedule_id: str) -> str:
-        """Ask for an extra run, also of a paused schedule, and return the id of its task.
+        """Request an extra run, even if the schedule is paused, and return the ID of the run's task.
 
-        A worker submits it within a second. It waits for an unfinished run, unless overlaps are allowed. While it
-        waits, further calls return the same id.
+        A worker submits the run within a second. If an earlier run is unfinished, the extra run waits for it, unless
+        the schedule allows overlapping runs. While the run is waiting, further calls return the same ID.
 
         Raises:
-            ScheduleError: there is no such schedule.
+            ScheduleError: The schedule does not exist.
         """
         due = await self.now()
-        due = due.replace(microsecond=due.microsecond or 1)  # so that no regular run has its id
+        due = due.replace(microsecond=due.microsecond or 1)  # The fraction keeps the ID distinct from regular runs.
 
         def request(schedule: Schedule, now: datetime) -> None:
-            if schedule.last is None or schedule.last.due != due:  # otherwise only the store's answer was lost
+            if schedule.last is None or schedule.last.due != due:  # Otherwise, this is a retry after a lost reply.
                 schedule.requested = schedule.requested or due
 
         return run_id(schedule_id, (await self._edit(schedule_id, request)).requested or due)
 
     async def pause(self, schedule_id: str) -> ScheduleStatus:
-        """Submit no more runs until `resume`. An unfinished run goes on. Raises `ScheduleError` as `run` does."""
+        """Stop submitting runs until `resume` is called. A run that was already submitted continues.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
 
         def pause(schedule: Schedule, now: datetime) -> None:
             schedule.is_paused = True
@@ -137,7 +146,11 @@ class ScheduleClient:
         return ScheduleStatus.of(await self._edit(schedule_id, pause))
 
     async def resume(self, schedule_id: str) -> ScheduleStatus:
-        """End a pause. Its due times get no runs. Raises `ScheduleError` as `run` does."""
+        """Resume a paused schedule. Runs that were due during the pause are not submitted.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
 
         def resume(schedule: Schedule, now: datetime) -> None:
             if schedule.is_paused:
@@ -147,7 +160,11 @@ class ScheduleClient:
         return ScheduleStatus.of(await self._edit(schedule_id, resume))
 
     async def add(self, schedule_id: str, definition: Definition) -> None:
-        """Add a schedule, or change its definition. Raises `ScheduleError` for one that workers declare."""
+        """Add a schedule, or change the definition of an existing one.
+
+        Raises:
+            ScheduleError: The schedule is declared in a worker's code or settings.
+        """
 
         async def add(schedule: Schedule | None, now: datetime) -> Schedule:
             _check_undeclared(schedule, now)
@@ -158,7 +175,11 @@ class ScheduleClient:
         await self.update(schedule_id, add)
 
     async def remove(self, schedule_id: str) -> bool:
-        """Remove a schedule, and return whether it existed. Raises `ScheduleError` for one that workers declare."""
+        """Remove a schedule, and return whether it existed.
+
+        Raises:
+            ScheduleError: The schedule is declared in a worker's code or settings.
+        """
         existed = False
 
         async def remove(schedule: Schedule | None, now: datetime) -> None:
@@ -179,9 +200,9 @@ class ScheduleClient:
         """Change a schedule atomically, and return it.
 
         Args:
-            schedule_id: the schedule.
-            change: takes a copy of it and the time, and returns its next state; `None` stands for no schedule. It is
-                called again if another client has written first.
+            schedule_id: The ID of the schedule.
+            change: A function that takes a copy of the schedule and the current time, and returns the new state. `None`
+                represents a schedule that does not exist. The function is called again if another client writes first.
         """
         for _ in range(MAX_ATTEMPTS):
             old, now = await self._store.schedules.get(schedule_id), await self.now()
@@ -192,7 +213,7 @@ class ScheduleClient:
                 new.revision, new.wake = secrets.token_hex(8), wake_time(new, now)
             if await self._store.schedules.swap(schedule_id, old.revision if old else "", new):
                 return new
-        raise StoreUnavailable(f"cannot change schedule {schedule_id}: others keep changing it; try again")
+        raise StoreUnavailable(f"cannot change schedule {schedule_id}: too many concurrent changes; retry later")
 
     async def _edit(self, schedule_id: str, edit: Callable[[Schedule, datetime], None]) -> Schedule:
         async def change(schedule: Schedule | None, now: datetime) -> Schedule:
@@ -205,10 +226,10 @@ class ScheduleClient:
 
 
 def no_schedule(schedule_id: str) -> ScheduleError:
-    """Return the error for an id that no schedule has."""
+    """Return the error for an unknown schedule ID."""
     return ScheduleError(f"there is no schedule {schedule_id!r}; `fogactors schedule list` shows their names")
 
 
 def _check_undeclared(schedule: Schedule | None, now: datetime) -> None:
     if schedule is not None and schedule.declared is not None and now < schedule.declared + DECLARATION:
-        raise ScheduleError(f"schedule {schedule.id} is in the code or settings of a worker; change it there")
+        raise ScheduleError(f"schedule {schedule.id} is declared in the code or settings of a worker; change it there")

@@ -1,11 +1,11 @@
-"""The rules of schedules. They change a `Schedule` in place, take the time as an argument, and do no I/O.
+"""The scheduling rules. These functions modify a `Schedule` in place, take the time as an argument, and do no I/O.
 
-A due time moves through the fields of its schedule:
+Each due time moves through the following fields of its schedule:
 
-    next_due --claim--> waiting --the last run has ended--> outbox --the broker confirms--> gone
+    next_due --claimed--> waiting --previous run finished--> outbox --confirmed by the broker--> removed
 
-The claim and the outbox are one write to the store (the transactional outbox pattern). So a crash before the publish
-loses nothing: another worker finds the outbox, and publishes it with the same task ids.
+The claim and the outbox are saved in a single write to the store (the transactional outbox pattern). If a worker
+crashes before it publishes, nothing is lost: another worker finds the outbox and publishes it with the same task IDs.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, next_due
 
 ON_TIME_S: Final = 60
-"""Seconds after which a due time is missed. A restart of the only worker takes less."""
+"""Seconds after its due time at which a run counts as missed. This is longer than a worker takes to restart."""
 PUBLISH: Final = timedelta(seconds=5)
-"""The time that a worker has for its outbox, before any worker publishes it again."""
+"""How long a worker has to publish the outbox before any worker may publish it again."""
 CHECK_RESULT: Final = timedelta(seconds=10)
-"""How often the result of an unfinished run is looked up, so that it is seen before it expires."""
+"""How often to poll for the result of an unfinished run, so that the result is read before it expires."""
 DECLARATION: Final = timedelta(seconds=60)
-"""How long a definition from code or settings stays in force after a worker has confirmed it."""
+"""How long a definition from code or settings remains in effect after a worker last confirmed it."""
 QUEUED_S: Final = 3600
 """Seconds that a run may spend in queues before it is presumed lost."""
 
 
-# -- log events; `fogactors.tasks.event_log` describes `level` and `logger`
+# -- Log events. See `fogactors.tasks.event_log` for `level` and `logger`.
 
 
 class ScheduleEvent(Struct, frozen=True, kw_only=True):
-    """An event of one schedule."""
+    """The base class for log events about a schedule."""
 
     schedule: str
 
@@ -47,7 +47,7 @@ class ScheduleEvent(Struct, frozen=True, kw_only=True):
 
 
 class ScheduleChanged(ScheduleEvent, frozen=True, kw_only=True):
-    """A worker has made the store agree with its code and settings."""
+    """A worker updated the stored schedule to match its code and settings."""
 
     change: str
 
@@ -55,7 +55,7 @@ class ScheduleChanged(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunSubmitted(ScheduleEvent, frozen=True, kw_only=True):
-    """The broker has confirmed the task of a run."""
+    """The broker confirmed a run's task."""
 
     task_id: str
     due: str
@@ -64,7 +64,10 @@ class RunSubmitted(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunsMissed(ScheduleEvent, frozen=True, kw_only=True):
-    """No worker submitted runs `since` a due time. `dropped` due times get no run, `kept` ones get theirs now."""
+    """Runs were not submitted on time, starting with the one due at `since`.
+
+    `dropped` is the number of runs that were discarded, and `kept` is the number that will be submitted late.
+    """
 
     since: str
     dropped: int
@@ -72,45 +75,45 @@ class RunsMissed(ScheduleEvent, frozen=True, kw_only=True):
 
 
 class RunsSkipped(ScheduleEvent, frozen=True, kw_only=True):
-    """Due times get no run, because the run `task_id` is unfinished."""
+    """Runs were skipped because the earlier run `task_id` had not finished."""
 
     dropped: int
     task_id: str
 
 
 class RunReplaced(ScheduleEvent, frozen=True, kw_only=True):
-    """An unfinished run is cancelled, because the next one is due."""
+    """An unfinished run was cancelled because the next run is due."""
 
     task_id: str
 
 
 class RunLost(ScheduleEvent, frozen=True, kw_only=True):
-    """A run has had no result for longer than it can take. Perhaps its queue was purged."""
+    """A run produced no result within its maximum duration, possibly because its queue was purged."""
 
     task_id: str
 
 
 class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
-    """A worker cannot submit runs, and keeps trying. `schedule` is `<service>/*` if that concerns all of them."""
+    """A worker cannot submit runs and will keep retrying. `schedule` is `<service>/*` if all schedules are affected."""
 
     error: str
 
 
-# -- rules
+# -- Rules
 
 
 def run_id(schedule_id: str, due: datetime) -> str:
-    """Return the task id of a run: `shop/report/20270328T010000Z`. Only extra runs have fractions of a second."""
+    """Return a run's task ID, such as `shop/report/20270328T010000Z`. Only extra runs have fractional seconds."""
     return f"{schedule_id}/{due:%Y%m%dT%H%M%S.%f}".removesuffix(".000000") + "Z"
 
 
 def unfinished(schedule: Schedule) -> ScheduleRun | None:
-    """Return the last run, unless it has ended."""
+    """Return the last run if it is unfinished, otherwise `None`."""
     return schedule.last if schedule.last is not None and schedule.last.state == "unfinished" else None
 
 
 def define(schedule: Schedule | None, schedule_id: str, definition: Definition, now: datetime) -> Schedule:
-    """Return a schedule with this definition. An existing one keeps its pause, its runs and an overdue due time."""
+    """Create or update a schedule. An existing schedule keeps its paused state, its runs and any overdue due time."""
     upcoming = next_due(definition.timing, now)
     if schedule is None:
         return Schedule(id=schedule_id, definition=definition, next_due=upcoming, wake=now)
@@ -121,20 +124,20 @@ def define(schedule: Schedule | None, schedule_id: str, definition: Definition, 
 
 
 def finish_run(schedule: Schedule, run: ScheduleRun, state: TaskState | Literal["unknown"]) -> None:
-    """Note the end of the last run."""
+    """Record the outcome of the last run."""
     schedule.last = replace(run, state=state)
     confirm(schedule, (run.due,))
 
 
 def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
-    """Remove runs from the outbox that have reached the broker."""
+    """Remove the runs that the broker has confirmed from the outbox."""
     schedule.outbox = tuple(due for due in schedule.outbox if due not in published)
     if not schedule.outbox:
         schedule.replaced = schedule.error = ""
 
 
 def longest_run_s(definition: Definition, time_limit_s: float) -> float:
-    """Return the seconds after which a run should have a result. `time_limit_s` is for tasks without their own."""
+    """Return the maximum seconds until a run has a result. `time_limit_s` applies if the task has no time limit."""
     attempts = definition.task.max_attempts
     return QUEUED_S + attempts * (definition.task.time_limit or time_limit_s) + (attempts - 1) * definition.retry_s
 
@@ -143,12 +146,12 @@ def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> b
     """Claim the due times up to now and fill the outbox. Return whether the caller must publish the outbox.
 
     Args:
-        schedule: the schedule to change.
-        now: the store's time.
-        events: gets the log events, which are true once the change is stored.
+        schedule: The schedule to change.
+        now: The current time on the store's clock.
+        events: The list to append log events to. Emit them only after the change has been stored.
     """
     if schedule.outbox and schedule.last is not None:
-        # Nothing more is claimed meanwhile, or the outbox would grow for as long as a queue is full.
+        # Claim nothing until the outbox is empty. Otherwise, it would keep growing while a queue is full.
         if now < schedule.last.submitted + PUBLISH:
             return False
         schedule.last = replace(schedule.last, submitted=now)
@@ -172,7 +175,7 @@ def _is_missed(due: datetime, now: datetime) -> bool:
 
 
 def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> list[datetime]:
-    """Move `next_due` past now, and return the due times that the policy `missed` keeps."""
+    """Advance `next_due` past `now`, and return the due times that the `missed` policy keeps."""
     timing, first = schedule.definition.timing, schedule.next_due
     schedule.next_due = next_due(timing, now)
     if not _is_missed(first, now):
@@ -190,13 +193,13 @@ def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> li
 
 
 def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events: list[ScheduleEvent]) -> int:
-    """Add due times to `waiting`, as far as the policy `overlap` allows. Return the number of those left out."""
+    """Add due times to `waiting` as the `overlap` policy allows, and return the number that were skipped."""
     timing, running = schedule.definition.timing, unfinished(schedule)
     offered = (*schedule.waiting, *claimed)
     if timing.overlap == "allow" or not claimed:
         schedule.waiting = offered
     elif timing.missed == "all" and (len(offered) > 1 or _is_missed(claimed[0], now)):
-        # A catch-up runs one by one, and later due times line up behind it.
+        # Catch-up runs execute one at a time, and later runs are queued after them.
         schedule.waiting = offered[-timing.missed_max :]
     elif timing.overlap == "replace":
         schedule.waiting = offered[-1:]
@@ -219,7 +222,7 @@ def _startable(schedule: Schedule) -> tuple[datetime, ...]:
 
 
 def wake_time(schedule: Schedule, now: datetime) -> datetime:
-    """Return when a worker must look at a schedule next."""
+    """Return the time at which a worker must next process the schedule."""
     if schedule.outbox and schedule.last is not None:
         return schedule.last.submitted + PUBLISH
     if _startable(schedule):

@@ -1,9 +1,12 @@
-"""The scheduler that each worker of a service runs. There is no leader: the first write to the store claims a run.
+"""The scheduler, which runs in every worker of a service.
 
-During a deploy, workers disagree about the schedules in their code. A starting worker stores its definitions, and each
-worker submits runs only for those stored definitions that are also its own. It confirms them regularly. A definition
-that nobody has confirmed for a minute gives way to that of any running worker, or is removed. So the store ends up
-with the schedules of the remaining workers, in whatever order they have started and stopped.
+There is no leader: the first worker to write to the store claims a run.
+
+During a deploy, workers may have different schedules in their code. Each worker stores its definitions when it starts,
+and submits runs only if the stored definition matches its own. It also confirms its definitions periodically. If no
+worker confirms a definition for a minute, it is replaced by the definition of a running worker, or removed if there is
+none. The store therefore converges on the schedules of the remaining workers, regardless of the order in which workers
+start and stop.
 """
 
 from __future__ import annotations
@@ -41,27 +44,28 @@ from fogactors.tasks.schedules.rules import (
 from fogactors.tasks.schedules.timing import describe
 
 POLL_S: Final = 1.0
-"""How often the store is asked for schedules that others have changed."""
+"""How often to poll the store for schedules that other clients have changed."""
 CONFIRM: Final = DECLARATION / 4
 """How often a worker confirms its definitions."""
 CONCURRENCY: Final = 8
-"""Schedules that one worker advances at the same time."""
+"""The maximum number of schedules that a worker advances concurrently."""
 GRACE_S: Final = 1.0
-"""How long the start and the stop of a worker wait for the scheduler."""
+"""How long a worker waits for the scheduler during startup and shutdown."""
 
 
 @dataclass(kw_only=True)
 class Scheduler:
-    """The scheduler of one service in one worker. It has no timer: `SchedulerActor` or a test calls `tick`.
+    """The scheduler for one service in one worker. It has no timer; `SchedulerActor` or a test calls `tick`.
 
     Attributes:
-        declared: the definitions in this worker's code and settings, by id.
-        client: changes the schedules in `store`.
-        submitter: publishes runs over `bus`.
-        emit: takes log events.
-        time_limit_s: the time limit of tasks without their own.
-        result_ttl_s: how long the result of a replaced run is kept.
-        is_draining: returns whether the worker stops. Then it only notes the ends of its runs.
+        declared: The definitions in this worker's code and settings, by schedule ID.
+        client: The client that updates the schedules in `store`.
+        submitter: The submitter that publishes runs to `bus`.
+        emit: A callback that receives log events.
+        time_limit_s: The default time limit for tasks that do not specify one.
+        result_ttl_s: How long to keep the result of a replaced run.
+        is_draining: A function that returns whether the worker is shutting down. A draining worker only records the
+            outcomes of its runs.
     """
 
     service: str
@@ -82,11 +86,11 @@ class Scheduler:
         self._watching_since: datetime | None = None
 
     def reset_timeouts(self) -> None:
-        """Restart the timeouts for other workers and for runs, which could not show any life during an outage."""
+        """Restart the timeouts for other workers and for runs, since neither can report progress during an outage."""
         self._watching_since = None
 
     async def declare(self) -> None:
-        """Store this worker's definitions, without submitting runs. If that fails, `tick` does it and says why."""
+        """Store this worker's definitions without submitting runs. On failure, `tick` retries and logs the error."""
         with suppress(FogError):
             for schedule_id in sorted(self._unstored):
                 await self._advance(schedule_id, await self.client.now(), may_claim=False)
@@ -95,7 +99,7 @@ class Scheduler:
         """Advance the schedules that are due, and return the seconds until the next tick. Errors become log events.
 
         Args:
-            finished: more schedules to look at, because one of their runs has ended.
+            finished: The IDs of additional schedules to process because one of their runs has finished.
         """
         try:
             now = await self.client.now()
@@ -110,7 +114,7 @@ class Scheduler:
             self._confirmed = now
             due.update(self.declared)
         since = self._watching_since = self._watching_since or now
-        todo = random.sample(list(due), len(due))  # in the same order, all workers would compete for each one
+        todo = random.sample(list(due), len(due))  # Shuffle, so that workers do not all compete for the same schedule.
         wakes = [wake for wake, each in upcoming if each not in due]
 
         async def work() -> None:
@@ -131,12 +135,15 @@ class Scheduler:
         return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
 
     async def _advance(self, schedule_id: str, since: datetime, *, may_claim: bool = True) -> Schedule | None:
-        """Bring one schedule up to date and publish its runs. Return it, if this worker is to submit the next ones.
+        """Bring one schedule up to date and publish its runs.
 
         Args:
-            schedule_id: the schedule.
-            since: since when this worker has watched the store without an outage.
-            may_claim: whether to claim due times.
+            schedule_id: The ID of the schedule.
+            since: When this worker started polling the store, or resumed after the last outage.
+            may_claim: Whether to claim due times.
+
+        Returns:
+            The schedule if this worker can submit its future runs, otherwise `None`.
         """
         events: list[ScheduleEvent] = []
         must_publish = False
@@ -171,13 +178,13 @@ class Scheduler:
     def _reconcile(
         self, schedule_id: str, stored: Schedule | None, now: datetime, since: datetime, events: list[ScheduleEvent]
     ) -> Schedule | None:
-        """Return what becomes of a stored schedule, given this worker's definitions."""
+        """Reconcile a stored schedule with this worker's definitions. Return its new state, or `None` to remove it."""
         mine, declared = self.declared.get(schedule_id), stored and stored.declared
         is_abandoned = declared is not None and now >= max(declared, since) + DECLARATION
         if mine is None:
             if not is_abandoned:
                 return stored
-            events.append(ScheduleChanged(schedule=schedule_id, change="removed, because no worker has it any more"))
+            events.append(ScheduleChanged(schedule=schedule_id, change="removed because no worker declares it"))
             return None
         if stored is not None and declared is not None:
             if stored.definition == mine:
@@ -192,14 +199,14 @@ class Scheduler:
         return schedule
 
     async def _check_run(self, schedule: Schedule, now: datetime, since: datetime, events: list[ScheduleEvent]) -> None:
-        """Note it if the last run has ended, or will never have a result."""
+        """Update the state of the last run if it has finished or is presumed lost."""
         if (run := rules.unfinished(schedule)) is None:
             return
         waited_s = (now - max(run.submitted, since)).total_seconds()
         if (result := await self.store.result(run.task_id)) is not None:
             rules.finish_run(schedule, run, result.state)
         elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
-            # The wait begins anew, or runs would pile up in the queue and all start when it is resumed.
+            # Restart the timeout. Otherwise, runs would accumulate in the paused queue and all start when it resumes.
             schedule.last = replace(run, submitted=now)
         elif not schedule.outbox and waited_s > rules.longest_run_s(schedule.definition, self.time_limit_s):
             rules.finish_run(schedule, run, "unknown")
@@ -208,18 +215,18 @@ class Scheduler:
     async def _is_queue_paused(self, task: Template) -> bool:
         try:
             queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
-        except NoTierFits:  # the next publish reports it
+        except NoTierFits:  # The next publish reports this error.
             return False
         return queue in await self.store.members(PAUSED_QUEUES)
 
     async def _publish(self, claimed: Schedule) -> Schedule | None:
-        """Publish the outbox, store how far that came, and return the schedule."""
+        """Publish the outbox, record which runs were published, and return the updated schedule."""
         task, published, failure = claimed.definition.task, set[datetime](), ""
         try:
             if claimed.replaced:
                 await self._cancel(claimed.replaced, task.name)
             for due in claimed.outbox:
-                # Executors tell two publishes of one task apart by `not_before`, and start only one: `AttemptStart`.
+                # Executors use `not_before` to distinguish duplicate publishes, and start only one. See `AttemptStart`.
                 task_id, now = rules.run_id(claimed.id, due), await self.client.now()
                 await self.submitter.submit_raw(**asdict(task), task_id=task_id, due=due, not_before=now)
                 published.add(due)
@@ -243,7 +250,7 @@ class Scheduler:
             await broadcast_cancel(self.bus, task_id)
 
     def _report(self, schedule_id: str, error: FogError | None) -> None:
-        """Emit an event when an error begins, and not at each tick while it lasts."""
+        """Emit an event when a schedule starts failing, rather than on every tick."""
         if error is None:
             self._failing.discard(schedule_id)
         elif schedule_id not in self._failing:
@@ -252,7 +259,7 @@ class Scheduler:
 
 
 class SchedulerActor(Actor[Any]):
-    """The timer of a `Scheduler`. It also ticks when a run ends in this process, so the next one starts at once."""
+    """The timer for a `Scheduler`. It also ticks when a local run finishes, so that the next one starts immediately."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
@@ -262,7 +269,7 @@ class SchedulerActor(Actor[Any]):
 
     async def on_start(self) -> None:
         self._scheduler.reset_timeouts()
-        with anyio.move_on_after(GRACE_S):  # so that the schedules exist when the worker says that it is up
+        with anyio.move_on_after(GRACE_S):  # Store the schedules before the worker reports that it is ready.
             await self._scheduler.declare()
 
     async def run(self) -> None:
@@ -278,7 +285,7 @@ class SchedulerActor(Actor[Any]):
         raise StopRequested
 
     async def _tick_forever(self) -> None:
-        # The ends of the last runs are noted even at a stop: their results may expire before a worker starts again.
+        # Record finished runs even during shutdown, because their results may expire before another worker starts.
         while self._finished or not self.ctx.stop_requested:
             finished, self._finished, self._woken = self._finished, set(), anyio.Event()
             wait_s = await self._scheduler.tick(finished)

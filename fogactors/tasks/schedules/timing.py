@@ -1,10 +1,11 @@
-"""The due times of a cron line or an interval.
+"""Compute the due times of a cron expression or an interval.
 
-Daylight saving time follows Debian's cron(8). A line with a fixed hour and minute runs right after a lost hour, and
-only once in a repeated one. A line whose hour or minute begins with `*` follows real time.
+Daylight saving time is handled as in Debian's cron(8). An expression with a fixed hour and minute fires immediately
+after a skipped hour, and only once in a repeated hour. An expression whose hour or minute field starts with `*` follows
+elapsed time.
 
-cronsim gets only wall-clock times. With a time zone it returns a time in the past when it starts in a repeated hour,
-and it loses runs where the clock changes by half an hour.
+Only naive wall-clock times are passed to cronsim. When given a time zone, it returns a time in the past if it starts in
+a repeated hour, and it omits runs in zones whose clocks change by half an hour.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from fogactors.tasks.times import utc_now
 UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 LONGEST_S: Final = 366 * 86_400
 MISSED_LIMIT: Final = 1000
-"""The largest `missed_max`: the due times that wait are part of the schedule in the store."""
+"""The upper limit for `missed_max`. It is needed because waiting due times are stored in the schedule's record."""
 COUNT_LIMIT: Final = 20_000
-"""Due times of a cron line that are counted one by one. More would block the event loop for too long."""
+"""The maximum number of due times to count for a cron expression. More would block the event loop for too long."""
 SEARCH_YEARS: Final = 50
 
 
 class TimingOptions(TypedDict, total=False):
-    """The options of a schedule. `Service.every` describes them."""
+    """The options of a schedule. See `Service.every` for details."""
 
     seconds: float
     minutes: float
@@ -50,15 +51,15 @@ class TimingOptions(TypedDict, total=False):
 
 
 def create_timing(cron: str, options: TimingOptions) -> Timing:
-    """Return the timing that a cron line or an interval describes. Raises `ScheduleError` if it is invalid."""
+    """Create a `Timing` from a cron expression or an interval. Raises `ScheduleError` if the arguments are invalid."""
     given: dict[str, Any] = dict(options)
     if unknown := given.keys() - TimingOptions.__optional_keys__:
-        raise ScheduleError(f"there is no option {min(unknown)}; options of the task go to its own decorator")
+        raise ScheduleError(f"unknown schedule option {min(unknown)}; pass task options to the task's decorator")
     interval = [(given.pop(unit), unit_s) for unit, unit_s in UNITS_S.items() if unit in given]
     if not isinstance(cron, str) or bool(cron) == bool(interval):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise ScheduleError('give either a cron line, such as "30 2 * * *", or an interval, such as minutes=5')
+        raise ScheduleError('specify either a cron expression, such as "30 2 * * *", or an interval, such as minutes=5')
     try:
-        # Converted, because a value of another type could be written to the store, but not read back.
+        # Validate the types, because a value of the wrong type could be written to the store but not read back.
         timing = convert({"cron": " ".join(cron.split()), **given}, Timing)
         every_s = round(sum(convert(amount, float) * unit_s for amount, unit_s in interval), 6)
     except ValidationError as error:
@@ -72,7 +73,7 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     elif not 1 <= every_s <= LONGEST_S or every_s % 1:
         raise ScheduleError(f"an interval must be whole seconds, from one second to a year, not {every_s:g} s")
     elif timing.tz != "UTC":
-        raise ScheduleError('an interval has no time zone; for a time of day use a cron line, such as "30 2 * * *"')
+        raise ScheduleError('an interval has no time zone; for a time of day, use a cron expression like "30 2 * * *"')
     return replace(timing, every_s=int(every_s))
 
 
@@ -86,17 +87,17 @@ def _policy_error(given: dict[str, Any]) -> str:
 def _check_cron(timing: Timing) -> None:
     fields, now = timing.cron.split(), utc_now()
     if len(fields) != 5:
-        raise ScheduleError(f"the cron line {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
+        raise ScheduleError(f"cron expression {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
     try:
-        for at, field in enumerate(fields):  # one by one, because cronsim calls February 30 a bad day of the month
+        for at, field in enumerate(fields):  # Check each field alone, or cronsim reports February 30 as an invalid day.
             CronSim("* " * at + field + " *" * (4 - at), now)
     except CronSimError as error:
-        raise ScheduleError(f"cannot read the cron line {timing.cron!r}: {str(error).lower()}") from None
+        raise ScheduleError(f"invalid cron expression {timing.cron!r}: {str(error).lower()}") from None
     next_due(timing, now)
 
 
 def describe(timing: Timing) -> str:
-    """Return a timing in words: `30 2 * * * Europe/Berlin` or `every 5 minutes`."""
+    """Describe a timing for display, such as `30 2 * * * Europe/Berlin` or `every 5 minutes`."""
     if timing.cron:
         return f"{timing.cron} {timing.tz}"
     unit = next(unit for unit, unit_s in UNITS_S.items() if timing.every_s % unit_s == 0)
@@ -104,19 +105,19 @@ def describe(timing: Timing) -> str:
     return f"every {unit[:-1]}" if amount == 1 else f"every {amount} {unit}"
 
 
-# -- due times
+# -- Due times
 
 
 def next_due(timing: Timing, after: datetime) -> datetime:
-    """Return the first due time after a time, in UTC. Raises `ScheduleError` if there is none."""
+    """Return the first due time later than `after`, in UTC. Raises `ScheduleError` if there is none."""
     try:
         return next(due_times(timing, after))
     except (StopIteration, CronSimError):
-        raise ScheduleError(f"the cron line {timing.cron!r} never fires; check its day, month and weekday") from None
+        raise ScheduleError(f"cron expression {timing.cron!r} never fires; check its day, month and weekday") from None
 
 
 def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) -> tuple[list[datetime], int]:
-    """Return the latest `max_count` due times from `first` up to `now`, and how many there are in all."""
+    """Return the latest `max_count` due times from `first` to `now`, and the total number in that range."""
 
     def up_to_now(after: datetime) -> Iterator[datetime]:
         return takewhile(lambda due: due <= now, due_times(timing, after))
@@ -134,10 +135,10 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
 
 
 def due_times(timing: Timing, after: datetime) -> Iterator[datetime]:
-    """Yield the due times after a time, in order and in UTC. Raises `ScheduleError` for an unknown time zone."""
+    """Yield the due times later than `after`, in order and in UTC. Raises `ScheduleError` for an unknown time zone."""
     if not timing.every_s:
         return _cron_times(timing.cron, _zone(timing.tz), after.astimezone(UTC))
-    # Counted from 1970, so that restarts and deploys do not move them.
+    # Intervals are aligned to the Unix epoch, so that restarts and deploys do not shift the due times.
     numbers = count(int(after.timestamp() // timing.every_s) + 1)
     return (datetime.fromtimestamp(number * timing.every_s, UTC) for number in numbers)
 
@@ -146,10 +147,10 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
     is_fixed = not any(field.startswith("*") for field in cron.split()[:2])
     start = after.astimezone(zone).replace(tzinfo=None)
     instants = _instants(start, zone)
-    start -= instants[-1] - instants[0]  # in a repeated hour, earlier wall-clock times may still be ahead
+    start -= instants[-1] - instants[0]  # In a repeated hour, earlier wall-clock times may still be in the future.
     found: list[datetime] = []
     for wall in CronSim(cron, start):
-        if wall.year > after.year + SEARCH_YEARS:  # each match is in a lost hour
+        if wall.year > after.year + SEARCH_YEARS:  # Every match falls in a skipped hour.
             return
         while not (instants := _instants(wall, zone)) and is_fixed:
             wall += timedelta(minutes=1)
@@ -163,13 +164,13 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
 
 
 def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
-    """Return the times in UTC at which the clocks of a zone show `wall`: none, one or two (see PEP 495)."""
+    """Return the zero, one or two UTC times that correspond to the local time `wall` in a zone (see PEP 495)."""
     first, second = (wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1))
     return sorted({first, second}) if first <= second else []
 
 
 def _zone(name: str) -> tzinfo:
-    if name == "UTC":  # needs no database of time zones
+    if name == "UTC":  # UTC does not require the time zone database.
         return UTC
     try:
         return ZoneInfo(name)
@@ -177,4 +178,4 @@ def _zone(name: str) -> tzinfo:
         known = available_timezones()
         near = get_close_matches(name, known, n=1)
         hint = f"did you mean {near[0]}?" if near else "use a name such as Europe/Berlin"
-        raise ScheduleError(f"there is no time zone {name!r}; {hint if known else 'install tzdata'}") from None
+        raise ScheduleError(f"unknown time zone {name!r}; {hint if known else 'install tzdata'}") from None

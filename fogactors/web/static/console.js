@@ -4,7 +4,7 @@
 const root = document.documentElement;
 const RETRY_MS = 3000;
 
-// -- the theme; set before the first paint, so that the other one does not flash
+// -- Theme. It is set before the first paint to avoid a flash of the wrong theme.
 
 root.dataset.theme = localStorage.theme ?? "";
 
@@ -24,7 +24,7 @@ function offerTheme(button) {
   show();
 }
 
-// -- charts
+// -- Charts
 
 const plots = new Map();
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
@@ -53,9 +53,9 @@ function drawCharts() {
   }
 }
 
-// -- live updates
+// -- Live updates
 
-// Change only what differs, so that focus, scrolling and the place of a screen reader stay.
+// Update only the nodes that differ, to preserve the focus, scroll position and screen reader position.
 function morph(old, fresh) {
   if (old.isEqualNode(fresh)) return;
   if (old.nodeName !== fresh.nodeName || old.nodeType !== Node.ELEMENT_NODE) return old.replaceWith(fresh);
@@ -74,9 +74,9 @@ function followUpdates(button, status) {
     status.className = isError ? "badge failed" : "dim";
   };
   const update = (event) => {
-    // Rows must not move under a selection: a checked box would then mean another task.
+    // Rows must not move during a selection, or a checked box could refer to a different task.
     if (document.querySelector("#live td :is(:checked, :focus-visible)") || !getSelection().isCollapsed) {
-      return say("Held while you select");
+      return say("Updates paused while selecting");
     }
     const page = new DOMParser().parseFromString(JSON.parse(event.data), "text/html");
     for (const part of document.querySelectorAll("[data-live]")) morph(part, page.getElementById(part.id));
@@ -87,13 +87,13 @@ function followUpdates(button, status) {
     source?.close();
     clearTimeout(retry);
     button.textContent = sessionStorage.paused ? "Unfreeze page" : "Freeze page";
-    // A hidden tab gives its connection back: a browser has only six for one server.
+    // Hidden tabs close their connection, because browsers allow only six connections per server.
     if (sessionStorage.paused || document.hidden) return say("Frozen");
     source = new EventSource(location.href);
     source.onmessage = update;
     source.onerror = () => {
       source.close();
-      say("Out of date; trying again", true);
+      say("Out of date; reconnecting", true);
       retry = setTimeout(connect, RETRY_MS);
     };
   };

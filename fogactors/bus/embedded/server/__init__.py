@@ -1,7 +1,7 @@
-"""An AMQP 0-9-1 server in front of the embedded broker, for other processes and other languages.
+"""An AMQP 0-9-1 server that exposes the embedded broker to other processes, including clients in other languages.
 
-`connection.py` has the socket and the login, `channel.py` what a client can do, and `messages.py` the properties of a
-message. It does what RabbitMQ does, and refuses with NOT_IMPLEMENTED what the embedded broker does not have.
+`connection.py` handles the socket and login, `channel.py` handles client operations, and `messages.py` converts message
+properties. The server behaves like RabbitMQ, and replies NOT_IMPLEMENTED for features that the embedded broker lacks.
 """
 
 from fogactors.bus.embedded.server.connection import serve

@@ -1,4 +1,4 @@
-"""A channel of another process: what it can declare, publish, consume and settle."""
+"""The server side of an AMQP channel, on which a client declares, publishes, consumes and settles."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ if TYPE_CHECKING:
     from fogactors.bus.embedded.server.connection import ServerConnection
 
 BODY_MAX: Final = 16 * 1024 * 1024
-"""Bytes of a message, as RabbitMQ's `max_message_size`."""
+"""The maximum size of a message in bytes, equivalent to RabbitMQ's `max_message_size`."""
 UNLIMITED: Final = 2**31
-"""The prefetch of a consumer that states none."""
+"""The prefetch count of a consumer that does not specify one."""
 DELIVERY_BATCH: Final = 100
-"""Deliveries in one turn of the event loop to a consumer that settles nothing."""
+"""The maximum number of deliveries to a `no_ack` consumer per event loop iteration."""
 READ_S: Final = 0.002
-"""How often to look whether a message has been read from disk."""
+"""The polling interval while `basic.get` waits for a message to be read from disk."""
 
 F = TypeVar("F", bound=Frame)
 
 
 def _unchecked(kind: type[F]) -> type[F]:
-    """Return a method without pamqp's checks of names: RabbitMQ allows more."""
+    """Return a method class without pamqp's name validation, which is stricter than RabbitMQ's."""
 
     def validate(_: Frame) -> None: ...
 
@@ -64,7 +64,7 @@ _DeclareOk: Final = _unchecked(commands.Queue.DeclareOk)
 
 
 class ProtocolError(Exception):
-    """What a client asked for ends its channel or, as the protocol has it for some codes, its connection."""
+    """An invalid client request. It closes the channel or, for some reply codes, the whole connection."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -77,7 +77,7 @@ class ProtocolError(Exception):
 
 
 class ServerChannel:
-    """One channel. Its methods raise `ProtocolError`."""
+    """A channel of an AMQP client. Its methods raise `ProtocolError` for invalid requests."""
 
     def __init__(self, connection: ServerConnection, number: int) -> None:
         self._connection = connection
@@ -89,15 +89,15 @@ class ServerChannel:
         self._tags = count(1)
         self._consumers: dict[str, MemoryConsumer] = {}
         self._subscriptions: set[MemoryConsumer] = set()
-        """Also those that have ended, until all of their deliveries are settled."""
+        """All subscriptions, including cancelled ones that still have unsettled deliveries."""
         self._unsettled: dict[int, MemoryDelivery] = {}
         self._last_tag = 0
         self._transaction: list[Callable[[], bool | None]] | None = None
-        """Publishes and settles until the commit, if the client works in transactions."""
+        """The publishes and settlements that await a commit, or `None` if the channel is not transactional."""
         self._confirms = False
         self._published = 0
         self._taken = 0
-        """The last published message that was not refused."""
+        """The sequence number of the last published message that was accepted."""
         self._confirmed = 0
         # The incoming message.
         self._publishing: tuple[str, str, bool] | None = None
@@ -115,14 +115,13 @@ class ServerChannel:
     # -- closing
 
     def fail(self, rejected: ProtocolError) -> None:
-        """Close the channel with an error, behind the confirms of what it has published. What the client has sent
-        meanwhile is ignored."""
+        """Send the pending confirms, then close the channel with an error. Further client requests are ignored."""
         self.close()
         self._is_closing = True
         self.send_confirms()
 
         def terminate(_: str) -> None:
-            if self._is_closed:  # by the client, meanwhile
+            if self._is_closed:  # The client closed the channel in the meantime.
                 return
             self._is_closed = True
             text = rejected.text.encode()[:255].decode(errors="ignore")
@@ -131,20 +130,20 @@ class ServerChannel:
         self._when_saved(terminate)
 
     def _close_by_client(self) -> None:
-        """Confirm that the channel is closed. Its number may be used again, so nothing more may come from this one."""
+        """Confirm the client's close. The channel number may be reused, so this channel must not send anything else."""
         self._is_closed = True
         self.send(commands.Channel.CloseOk())
         self._connection.remove(self._number)
 
     def _when_saved(self, callback: Callable[[str], None]) -> None:
-        """Call a function when all that was published until now is saved, with the error if it could not be."""
+        """Call `callback` once all earlier publishes are saved. It receives an error message if saving failed."""
         if (journal := self._broker.journal) is None:
             callback("")
         else:
             journal.on_saved(callback)
 
     def close(self) -> None:
-        """Return what is not settled to its queues."""
+        """Stop the consumers and requeue all unsettled messages."""
         self._unsettled.clear()
         for each in (*self._subscriptions,):
             each.stop()
@@ -158,8 +157,8 @@ class ServerChannel:
     def on_method(self, payload: bytes) -> None:
         if not self._is_closing:
             if self._publishing is not None:
-                raise ProtocolError(505, "UNEXPECTED_FRAME - a method before the whole content of the last one")
-            # The two that come with each message.
+                raise ProtocolError(505, "UNEXPECTED_FRAME - received a method before the message content was complete")
+            # Publishes and acks take a fast path, because they occur for every message.
             if payload.startswith(_PUBLISH):
                 self._publishing = read_publish(payload)
                 return None
@@ -168,7 +167,7 @@ class ServerChannel:
                 return self._settle(tag, Settlement.ACK, multiple=bool(multiple))
         method = read_method(payload)
         if self._is_closing:
-            if isinstance(method, commands.Channel.Close) and self._is_closed:  # both close it at the same time
+            if isinstance(method, commands.Channel.Close) and self._is_closed:  # Both sides closed simultaneously.
                 self.send(commands.Channel.CloseOk())
             elif isinstance(method, commands.Channel.Close):
                 self._close_by_client()
@@ -203,7 +202,7 @@ class ServerChannel:
         if self._is_closing:
             return
         if self._missing < len(payload) or self._publishing is None:
-            raise ProtocolError(505, "UNEXPECTED_FRAME - more content than its header says")
+            raise ProtocolError(505, "UNEXPECTED_FRAME - the body is larger than the size in its content header")
         self._parts.append(payload)
         self._missing -= len(payload)
         if not self._missing:
@@ -212,7 +211,7 @@ class ServerChannel:
     # -- publishing
 
     def _publish(self, body: bytes) -> bool:
-        """Publish the message that has come. Return false if a full queue has refused it."""
+        """Publish the received message. Return false if a full queue rejected it."""
         exchange, key, mandatory = publishing = cast("tuple[str, str, bool]", self._publishing)
         header, self._publishing = self._header, None
         self._parts.clear()
@@ -246,7 +245,7 @@ class ServerChannel:
         return self._publish(body)
 
     def _commit(self) -> None:
-        """Do all that was published and settled in a transaction. The journal saves it as a whole."""
+        """Apply the transaction's publishes and settlements. The journal saves them atomically."""
         work, self._transaction = self._transaction or [], None
         if False in [each() for each in work]:
             raise ProtocolError(406, "PRECONDITION_FAILED - partial tx completion")
@@ -261,7 +260,7 @@ class ServerChannel:
         self._when_saved(reply)
 
     def send_confirms(self) -> None:
-        """Confirm all messages until now in one frame, as soon as they are saved."""
+        """Confirm all messages published so far in one frame, as soon as they are saved."""
         if self._confirmed < self._taken:
             self._when_saved(partial(self._confirm, self._taken))
 
@@ -288,7 +287,7 @@ class ServerChannel:
             raise ProtocolError(403, f"ACCESS_REFUSED - queue '{name}' in vhost '/' in exclusive use")
         arguments = cast("dict[str, Any]", method.arguments or {})
         offset = _offset(arguments.get("x-stream-offset")) if queue.is_stream else None
-        self._reply(method, _ConsumeOk(tag))  # before the first delivery
+        self._reply(method, _ConsumeOk(tag))  # The reply must precede the first delivery.
 
         def on_lost(_: str) -> None:
             if self._consumers.pop(tag, None) is not None:
@@ -314,27 +313,26 @@ class ServerChannel:
             where = (delivery.redelivered, delivery.exchange, delivery.routing_key)
             method = deliver_frame(self._number, consumer, tag, *where)
             self._write_content(header_of(delivery), delivery.body, method)
-        except Exception as error:  # it would end the loop that serves all queues
-            text = f"INTERNAL_ERROR - a message cannot be written: {error}"
+        except Exception as error:  # An exception would stop the loop that serves all queues.
+            text = f"INTERNAL_ERROR - cannot encode a message: {error}"
             self._connection.loop.call_soon(self._connection.fail, 541, text)
 
     def _hold(self, delivery: MemoryDelivery, *, no_ack: bool) -> int:
         self._last_tag += 1
         if no_ack:
-            self._connection.loop.call_soon(
-                self._settle_delivery, delivery, Settlement.ACK
-            )  # later: its queue changes now
+            # Defer the ack, because the queue is in the middle of an update.
+            self._connection.loop.call_soon(self._settle_delivery, delivery, Settlement.ACK)
         else:
             self._unsettled[self._last_tag] = delivery
         return self._last_tag
 
     def _retry_get(self, method: commands.Basic.Get) -> None:
-        """Answer when the next message of a long queue is read from disk."""
+        """Retry a `basic.get` that is waiting for the next message to be read from disk."""
         if self._is_closing or self._is_closed:
             return
         try:
             self._get(method)
-        except QueueMissing:  # deleted meanwhile
+        except QueueMissing:  # The queue was deleted in the meantime.
             self.send(commands.Basic.GetEmpty())
 
     def _get(self, method: commands.Basic.Get) -> object:
@@ -376,7 +374,7 @@ class ServerChannel:
             subscription.terminate()
             self._subscriptions.discard(subscription)
 
-    # -- the other methods
+    # -- other methods
 
     def _handle(self, method: Frame) -> None:
         broker, link = self._broker, self._connection.link
@@ -396,11 +394,11 @@ class ServerChannel:
             case commands.Basic.Get():
                 self._get(method)
             case commands.Basic.Qos():
-                # Also with `global`: RabbitMQ 4.3 has no limit for several consumers together.
+                # The `global` flag is ignored, because RabbitMQ 4.3 does not support a limit shared by consumers.
                 self._prefetch = method.prefetch_count or UNLIMITED
                 self.send(commands.Basic.QosOk())
             case commands.Basic.Recover() | commands.Basic.RecoverAsync():
-                self._settle_all(tuple(self._unsettled), Settlement.REQUEUE)  # at once, also in a transaction
+                self._settle_all(tuple(self._unsettled), Settlement.REQUEUE)  # This bypasses any open transaction.
                 if isinstance(method, commands.Basic.Recover):
                     self.send(commands.Basic.RecoverOk())
             case commands.Channel.Flow(active=True):
@@ -482,7 +480,7 @@ class ServerChannel:
         elif name.startswith("amq.") and self._broker.exchange(name) is None:
             raise ProtocolError(403, f"ACCESS_REFUSED - exchange name '{name}' contains reserved prefix 'amq.*'")
         elif method.arguments:
-            raise ProtocolError(540, f"NOT_IMPLEMENTED - the argument {next(iter(method.arguments))} of exchanges")
+            raise ProtocolError(540, f"NOT_IMPLEMENTED - exchange argument {next(iter(method.arguments))}")
         else:
             exchange = Exchange(name, method.exchange_type)
             self._broker.declare(Topology(exchanges=(exchange,)), auto_delete=method.auto_delete)
@@ -514,7 +512,7 @@ class ServerChannel:
             name = name or f"amq.gen-{token_urlsafe(16)}"
             with suppress(QueueMissing):
                 if broker.queue(name, link).exclusive_to is not None:
-                    raise AccessRefused(f"queue {name!r} exists, and is exclusive")
+                    raise AccessRefused(f"queue {name!r} already exists as an exclusive queue")
             kind: Literal["quorum", "stream"] = "stream" if arguments.get("x-queue-type") == "stream" else "quorum"
             if kind == "stream" and method.auto_delete:
                 raise ProtocolError(406, "PRECONDITION_FAILED - invalid property 'auto-delete' for a stream")
@@ -527,7 +525,7 @@ class ServerChannel:
         count = 0
         try:
             info = self._broker.queue(method.queue or "", self._connection.link).info()
-        except QueueMissing:  # as RabbitMQ, which calls that a success
+        except QueueMissing:  # RabbitMQ also treats deleting a missing queue as a success.
             pass
         else:
             if method.if_unused and info.consumers:
@@ -546,7 +544,7 @@ def _offset(value: Any) -> int | Literal["first", "next"] | None:
 
 
 def _policy(arguments: dict[str, Any]) -> Policy:
-    """Return the limits that the arguments of a queue state."""
+    """Convert the arguments of a queue declaration to a policy."""
     try:
         return policy_from_arguments(arguments)
     except NotImplementedError as error:

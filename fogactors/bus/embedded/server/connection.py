@@ -1,4 +1,4 @@
-"""The connection of another process: its login, its channels and its heartbeats."""
+"""The server side of an AMQP connection: login, channels and heartbeats."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
 """The timeout for a client to open the connection after logging in."""
 CLOSE_S: Final = 3.0
-"""Time for a client to confirm that the connection is closed."""
+"""The timeout for a client to confirm that the connection is closed."""
 SILENT_TICKS: Final = 4
-"""Half heartbeats without a byte from the client until its connection is closed."""
+"""The number of half heartbeat intervals without data from the client after which its connection is closed."""
 UNREAD_BYTES: Final = 1024 * 1024
-"""Bytes that a client has not read, from which on it is delivered nothing."""
+"""Deliveries to a client pause while more than this many bytes are waiting for it to read."""
 
 CAPABILITIES: Final[dict[str, Any]] = {
     "publisher_confirms": True,
@@ -65,17 +65,17 @@ async def serve(
     port: int = 0,
     alternatives: Alternatives | None = None,
 ) -> AsyncGenerator[tuple[str, int]]:
-    """Let other processes use the embedded broker. Yields the address and the port.
+    """Serve the embedded broker to other processes, and yield the address and port.
 
     Args:
-        broker: it must run.
-        password: whoever knows it may do everything, under any name.
-        host: the address to listen at.
-        port: 0 lets the system choose one.
-        alternatives: other protocols to serve on this port.
+        broker: The broker to serve. It must be running.
+        password: The password, which grants full access with any user name.
+        host: The address to listen on.
+        port: The port to listen on, or 0 to let the operating system choose one.
+        alternatives: Other protocols to serve on the same port.
 
     Raises:
-        OSError: nobody can listen there.
+        OSError: The server cannot listen on this address and port.
     """
     broker.declare(Topology(tuple(Exchange(f"amq.{kind}", kind) for kind in ("direct", "topic", "fanout", "headers"))))
     connections: set[ServerConnection] = set()
@@ -87,7 +87,7 @@ async def serve(
                 yield sock.getsockname()[:2]
     finally:
         for each in tuple(connections):
-            each.fail(320, "CONNECTION_FORCED - the broker stops")
+            each.fail(320, "CONNECTION_FORCED - the broker is shutting down")
         if closing := [each.closed for each in connections]:
             await asyncio.wait(closing, timeout=CLOSE_S)
         for each in tuple(connections):
@@ -95,9 +95,10 @@ async def serve(
 
 
 class ServerConnection(asyncio.Protocol):
-    """One socket. All frames of a chunk are handled at once, and all answers of a turn of the event loop are one write.
+    """The connection of one AMQP client.
 
-    Whatever a client sends ends its own connection at worst.
+    All frames in an incoming chunk are handled in one pass, and the replies from one event loop iteration are sent in
+    one write. Invalid input from a client can at worst close that client's connection.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ class ServerConnection(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.broker = broker
         self.link: BrokerConnection
-        """The connection to the embedded broker, after the login."""
+        """The connection to the embedded broker. It is set after login."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
         self._password = password
         self._connections = connections
@@ -140,7 +141,7 @@ class ServerConnection(asyncio.Protocol):
             self._timer.cancel()
         if self._watch is not None:
             self._watch.cancel()
-            self.broker.disconnect(self.link, "the client has gone", by_client=True)
+            self.broker.disconnect(self.link, "the client disconnected", by_client=True)
         if not self.closed.done():
             self.closed.set_result(None)
 
@@ -153,7 +154,7 @@ class ServerConnection(asyncio.Protocol):
             if len(self._greeting) < len(PROTOCOL_HEADER) and PROTOCOL_HEADER.startswith(self._greeting):
                 return
             if not self._greeting.startswith(PROTOCOL_HEADER):
-                self._transport.write(PROTOCOL_HEADER)  # says which protocol this is
+                self._transport.write(PROTOCOL_HEADER)  # Tell the client which protocol the server supports.
                 self._transport.close()
                 return
             self._is_greeted, data = True, self._greeting[len(PROTOCOL_HEADER) :]
@@ -173,7 +174,7 @@ class ServerConnection(asyncio.Protocol):
             self.fail(501, f"FRAME_ERROR - {error}")
         except ProtocolError as rejected:
             self.fail(rejected.code, rejected.text)
-        except Exception as error:  # a frame that cannot be read ends its connection, and not the broker
+        except Exception as error:  # A malformed frame must close only its connection, not crash the broker.
             self.fail(502, f"SYNTAX_ERROR - {type(error).__name__}: {error}")
         for channel in used:
             channel.send_confirms()
@@ -222,10 +223,10 @@ class ServerConnection(asyncio.Protocol):
                 self._close()
             case commands.Connection.CloseOk():
                 self._close()
-            case commands.Connection.UpdateSecret():  # for tokens that expire, which a password does not
+            case commands.Connection.UpdateSecret():  # This renews expiring tokens. Passwords need no action.
                 self.send(0, commands.Connection.UpdateSecretOk())
             case _:
-                raise ProtocolError(503, f"COMMAND_INVALID - {method.name} is no command for a server")
+                raise ProtocolError(503, f"COMMAND_INVALID - a client cannot send {method.name}")
 
     def _log_in(self, kind: int, number: int, payload: bytes) -> None:
         if self._is_closing:  # Each connection gets one attempt.
@@ -263,18 +264,18 @@ class ServerConnection(asyncio.Protocol):
             raise ProtocolError(320, f"CONNECTION_FORCED - {error}") from error
         if self._timer is not None:
             self._timer.cancel()
-        if self._heartbeat_s:  # aiormq fails if one comes before the answer
+        if self._heartbeat_s:  # Delay the first heartbeat, because aiormq fails if it arrives before `open-ok`.
             self._timer = self.loop.call_later(self._heartbeat_s / 2, self._heartbeat_tick)
         self._watch = self.loop.create_task(self._watch_broker())
         self.send(0, commands.Connection.OpenOk())
 
     async def _watch_broker(self) -> None:
-        """Close the connection when the embedded broker has ended it."""
+        """Close the socket when the embedded broker terminates the connection."""
         await self.link.terminated.wait()
         self.fail(320, f"CONNECTION_FORCED - {self.link.reason}")
 
     def _heartbeat_tick(self) -> None:
-        """Send a heartbeat, and give up a client that is silent."""
+        """Send a heartbeat, or abort the connection if the client is unresponsive."""
         if self._silent_ticks >= SILENT_TICKS:
             return self.abort()
         self._silent_ticks += 1
@@ -288,7 +289,7 @@ class ServerConnection(asyncio.Protocol):
         self.write(frame.marshal(method, number))
 
     def write(self, frames: bytes) -> None:
-        """Send frames at the end of this turn of the event loop."""
+        """Send frames at the end of the current event loop iteration."""
         if not self._unwritten:
             self.loop.call_soon(self._flush)
         self._unwritten.append(frames)
@@ -305,7 +306,7 @@ class ServerConnection(asyncio.Protocol):
         if self._watch is not None and self.link.is_paused and not self._is_unread:
             self.link.resume()
 
-    # -- what the client does not read stays in its queues
+    # -- backpressure: messages stay in their queues while the client is not reading
 
     def pause_writing(self) -> None:
         self._is_unread = True
@@ -333,6 +334,6 @@ class ServerConnection(asyncio.Protocol):
         self._transport.close()
 
     def _release(self) -> None:
-        """Return what is not settled to its queues."""
+        """Requeue all unsettled messages."""
         for channel in tuple(self._channels.values()):
             channel.close()

@@ -1,4 +1,4 @@
-"""The properties of messages from and to other processes."""
+"""Decode and encode the properties of messages exchanged with AMQP clients."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from fogactors.bus.base import fits_property
 from fogactors.bus.embedded.channel import MemoryDelivery, WireMessage
 
 _CONTENT: Final = Struct(">HHQ")
-"""Class (basic), weight (unused) and size of the body; the properties follow."""
+"""The start of a content header: class ID, weight (unused) and body size. The properties follow."""
 
 _FLAGS: Final = commands.Basic.Properties.flags
 
 
 def read_message(header: bytes, body: bytes) -> WireMessage:
-    """Return a message. Raises `ValueError` if its expiration is no number of milliseconds."""
+    """Decode a message. Raises `ValueError` if its expiration is not an integer number of milliseconds."""
     properties = read_properties(header)
     expiration = properties.get("expiration")
     return WireMessage(
@@ -36,7 +36,7 @@ def read_message(header: bytes, body: bytes) -> WireMessage:
 
 
 def header_of(delivery: MemoryDelivery) -> bytes:
-    """Return the content header of a delivery: the publisher's, and what the broker has added since."""
+    """Return the content header of a delivery: the publisher's header plus the entries that the broker added."""
     message, added = delivery.stored.message, _added(delivery)
     header = message.header if isinstance(message, WireMessage) else b""
     if not header:
@@ -45,7 +45,7 @@ def header_of(delivery: MemoryDelivery) -> bytes:
 
 
 def _with_headers(header: bytes, added: dict[str, Any]) -> bytes:
-    """Add entries to the table of headers. All else stays as its publisher has written it."""
+    """Add entries to the `headers` table, leaving everything else exactly as the publisher encoded it."""
     start = _CONTENT.size
     flags, at = int.from_bytes(header[start : start + 2]), start + 2
     for before in (_FLAGS["content_type"], _FLAGS["content_encoding"]):
